@@ -16,7 +16,7 @@ use tonic::Extensions;
 
 use super::{origin::Origin, peers::check_member_certificate, token};
 use crate::{
-    net::{limits::connection_state::ConnectionState, port::Port, tls::Credentials},
+    net::{admission::ConnectionState, port::Port, tls::Credentials},
     shared::{security::Security, view::ClusterView},
     support::clock,
     telemetry::audit::Line,

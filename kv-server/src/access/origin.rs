@@ -10,9 +10,7 @@ use kv_core::types::NodeId;
 use kv_proto::v1;
 use tonic::Extensions;
 
-use crate::net::{
-    accept::listener::PortListener, limits::connection_state::ConnectionState, port::Port, tls::Credentials,
-};
+use crate::net::{accept::listener::PortListener, admission::ConnectionState, port::Port, tls::Credentials};
 
 /// An action that a caller needs authorization for.
 #[derive(Clone, Copy)]

@@ -29,7 +29,7 @@ use crate::{
     config::memory_budget::MEMORY_BYTES_MIN,
     net::{
         accept::listener,
-        limits::memory::UNREAD_BYTES_MIN,
+        admission::UNREAD_BYTES_MIN,
         port::{CONNECTIONS_MAX, http_connections_default},
         tls::{TlsConfig, TlsMode},
     },
@@ -137,8 +137,8 @@ pub struct Config {
     /// The node's approximate memory budget, in bytes. All memory limits that are not set explicitly are derived from
     /// it. Defaults to half of the memory available to the process.
     pub memory_bytes: Option<usize>,
-    /// Maximum total size of unread responses across all clients, in bytes. When it is exceeded, the node closes the
-    /// stream of the client with the most unread bytes. If 0, the limit is derived from `memory_bytes`.
+    /// Maximum total size of unread responses across all clients, in bytes. When it is exceeded, the node closes a
+    /// connection that has stopped reading. If 0, the limit is derived from `memory_bytes`.
     pub unread_bytes_max: usize,
     /// Maximum number of client connections. At the limit, connections without an in-flight call are closed to admit
     /// new ones. If there are no such idle connections, new connections are rejected.

@@ -8,18 +8,13 @@ use crate::{
     config::memory_budget::MemoryBudget,
     convert::{map_to_wire, map_to_wire_since},
     net::{
-        limits::{memory::PortMemory, permit_queue::PermitQueue},
+        admission::PortMemory,
         replies::{mailbox::WatchLimits, response_stream::OpenStreams},
     },
     telemetry::metrics::Metrics,
 };
 
-/// Maximum number of concurrent topic subscriptions and queue claims (requests for a queue's next messages) that a node
-/// runs for gRPC and HTTP clients. Additional calls wait in line. If the running calls stop finishing, the waiting
-/// calls are rejected as overloaded.
-pub(crate) const TOPIC_READERS_MAX: usize = 1_024;
-
-/// The resources used by all clients of a node: connection memory, batch streams, watches and topic readers.
+/// The resources used by all clients of a node: connection memory, batch streams and watches.
 pub(crate) struct Clients {
     /// Tracks the memory held by client connections.
     pub(crate) memory: Arc<PortMemory>,
@@ -27,8 +22,6 @@ pub(crate) struct Clients {
     pub(crate) streams: OpenStreams,
     /// Counts and limits the watches of all clients.
     pub(crate) watches: Arc<WatchLimits>,
-    /// Limits concurrent topic subscriptions and queue claims, each of which holds one permit.
-    pub(crate) topic_readers: Arc<PermitQueue>,
 }
 
 impl Clients {
@@ -37,7 +30,6 @@ impl Clients {
             memory: PortMemory::new(budget.unread_bytes_max, metrics.unread_closed()),
             streams: OpenStreams::default(),
             watches: WatchLimits::new(budget.scale_permille, metrics),
-            topic_readers: PermitQueue::new(TOPIC_READERS_MAX),
         }
     }
 

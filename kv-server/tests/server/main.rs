@@ -23,6 +23,7 @@ mod memory;
 mod metrics;
 mod networks;
 mod nodes;
+mod paused_clients;
 mod recovery;
 mod recovery_files;
 mod services;

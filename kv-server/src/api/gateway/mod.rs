@@ -36,7 +36,12 @@ use kv_proto::v1;
 use self::{relay::forwarder, route::Route, scan::ScanDriver, watch::WatchDriver};
 #[cfg(feature = "traces")]
 use crate::telemetry::traces;
-use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
+use crate::{
+    access::Caller,
+    net::{admission::ConnectionState, replies::mailbox::Backlog},
+    shared::Shared,
+    telemetry::metrics::Method,
+};
 
 pub(crate) use self::reader::{charge, wait_for_revocation};
 pub(crate) use self::relay::{Recipient, RemoteOperation};
@@ -129,7 +134,7 @@ impl Gateway {
         caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        self.watch_multiplexed(Backlog::new(caller.connection()), caller, request)
+        self.watch_multiplexed(Backlog::new(&self.connection_of(&caller)), caller, request)
     }
 
     /// Opens a watch like [`Self::watch`], as one of several watches multiplexed onto a single client stream. Those
@@ -162,6 +167,11 @@ impl Gateway {
             Method::AwaitMessages => &self.long_polls,
             _ => &self.calls,
         }
+    }
+
+    /// Returns the connection to which the memory of `caller` is charged. A caller within this process gets its own.
+    pub(crate) fn connection_of(&self, caller: &Caller) -> Arc<ConnectionState> {
+        caller.connection().cloned().unwrap_or_else(|| ConnectionState::open(&self.shared.clients.memory, None))
     }
 
     /// Returns the node's shared state.

@@ -25,7 +25,7 @@ use crate::{
         answer_to_wire, kind_of, make_sync, operation_from_wire, page_from_wire, position_of, read_bytes,
         unexpected_answer,
     },
-    net::limits::{connection_state::ConnectionState, memory::no_memory_for_value},
+    net::admission::{ConnectionState, Demand, Permit, no_memory_for_value},
     shared::Shared,
     support::clock,
 };
@@ -103,19 +103,9 @@ impl<'a> Route<'a> {
         }
 
         let is_get = matches!(call, v1::op::Operation::Get(_) | v1::op::Operation::GetTtl(_));
-        let answered = async {
-            let result = self.ask(key, &call, &operation).await.and_then(Reply::into_wire);
-            if let Some(connection) = caller.connection().filter(|_| is_get)
-                && let Some(bytes) = bytes_to_wait_for(connection, &result, 0)
-            {
-                drop(result);
-                let (call, operation) = (&call, &operation);
-                let get =
-                    |deadline| async move { Route { deadline, ..self }.ask(key, call, operation).await?.into_wire() };
-                return Box::pin(get_within_budget(connection, bytes, self.deadline, get)).await;
-            }
-            result
-        };
+        let (call, operation) = (&call, &operation);
+        let ask = |deadline| async move { Route { deadline, ..self }.ask(key, call, operation).await?.into_wire() };
+        let answered = get_within_budget(caller.connection().filter(|_| is_get), self.deadline, ask);
         let result = tokio::select! {
             biased;
             error = revoked => Err(error),
@@ -248,46 +238,50 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Retries a get whose value didn't fit in the connection's memory budget. First waits until `bytes` bytes are
-/// available, without holding the value in memory. The callback `get` makes one attempt with the given deadline.
+/// Executes a get, for which the callback `get` makes one attempt with the given deadline. If `connection` is given and
+/// has no room for the value, drops the value, waits for a reservation, and retries.
 pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Result, Error>>>(
-    connection: &ConnectionState,
-    mut bytes: usize,
+    connection: Option<&Arc<ConnectionState>>,
     mut deadline: Time,
     get: impl Fn(Time) -> F,
 ) -> Result<v1::result::Result, Error> {
-    // A gRPC call is cancelled at the client's deadline anyway. If the client set none, the time it spends reading its
-    // other responses must not count against the default deadline.
-    let left_micros = deadline.micros_since(clock::now());
-    let is_grpc = connection.speaks_http2();
-    let end = Instant::now() + if is_grpc { DEADLINE_MAX } else { Duration::from_micros(left_micros) };
+    let mut reservation: Option<Permit> = None;
+    let mut wait = None;
+    loop {
+        let result = get(deadline).await;
+        let Some(connection) = connection else { return result };
+        let reserved_bytes = reservation.take().map(|reservation| reservation.amount());
+        let Some(bytes) = bytes_to_wait_for(connection, &result, reserved_bytes.unwrap_or(0)) else { return result };
+        drop(result);
+        if reserved_bytes.is_some() {
+            Box::pin(sleep(Duration::from_millis(RETRY_IMMEDIATELY_MS))).await;
+        }
 
-    while Instant::now() < end {
-        let Ok(reservation) = timeout_at(end, connection.reserve_value(bytes)).await else { break };
+        // A gRPC call is cancelled at the client's deadline anyway. If the client set none, the time it spends reading
+        // its other responses must not count against the default deadline.
+        let is_grpc = connection.speaks_http2();
+        let (left_micros, end) = *wait.get_or_insert_with(|| {
+            let left_micros = deadline.micros_since(clock::now());
+            (left_micros, Instant::now() + if is_grpc { DEADLINE_MAX } else { Duration::from_micros(left_micros) })
+        });
+        let admitted = Box::pin(timeout_at(end, connection.admit(Demand::Value(bytes)))).await;
+        reservation = Some(admitted.ok().filter(|_| Instant::now() < end).ok_or_else(no_memory_for_value)??);
         if is_grpc {
             deadline = clock::now().plus_micros(left_micros);
         }
-
-        let result = get(deadline).await;
-        let Some(needed_bytes) = bytes_to_wait_for(connection, &result, bytes) else { return result };
-        drop((result, reservation));
-        bytes = needed_bytes;
-        sleep(Duration::from_millis(RETRY_IMMEDIATELY_MS)).await;
     }
-    Err(no_memory_for_value())
 }
 
 /// Checks whether the `result` of a get fits in the connection's memory budget. Returns `None` if the result can be
 /// sent. Otherwise returns the number of bytes to wait for before retrying the get.
-pub(super) fn bytes_to_wait_for(
+fn bytes_to_wait_for(
     connection: &ConnectionState,
     result: &Result<v1::result::Result, Error>,
     reserved_bytes: usize,
 ) -> Option<usize> {
     match result {
-        Ok(answer) => {
-            Some(read_bytes(answer)).filter(|bytes| *bytes > reserved_bytes && !connection.admits_value(*bytes))
-        }
+        Ok(answer) => Some(read_bytes(answer))
+            .filter(|bytes| *bytes > reserved_bytes && !connection.has_room(Demand::Value(*bytes))),
         // The replica has too many values in flight and doesn't report this value's size, so assume the maximum.
         Err(error) if error.kind() == ErrorKind::Overloaded && error.retry_after_ms() == Some(RETRY_IMMEDIATELY_MS) => {
             Some(VALUE_BYTES_MAX)

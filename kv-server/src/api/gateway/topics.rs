@@ -2,15 +2,12 @@
 //! executes each resulting operation as a unary call on behalf of the client. Permissions, rate limits, metrics and the
 //! audit log therefore apply as they do for a native client.
 //!
-//! Subscriptions and claims are called *readers*. Each reader holds one of the node's permits, and its messages count
-//! as unread responses of its connection. While that memory is scarce, a claim waits before it returns a large message:
-//! if the node closed the connection to free memory, the message would use up a delivery attempt without ever being
-//! seen.
+//! Subscriptions and claims are called *readers*. Each has a [`TopicMemory`], which admits the messages that it reads.
 
 use std::{
     fmt,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -28,7 +25,7 @@ use kv_client::{
     },
 };
 use kv_core::{
-    error::{Error, ErrorKind, Outcome, RETRY_IMMEDIATELY_MS},
+    error::{Error, ErrorKind, Outcome},
     level::Level,
     topic::{Name, TOPICS},
 };
@@ -43,21 +40,16 @@ use super::{Gateway, reader::wait_for_revocation, route::Route};
 use crate::{
     access::{Admission, Caller},
     convert::read_bytes,
-    net::limits::{connection_state::UnreadCharge, memory::SMALL_VALUE_BYTES, permit_queue::QueuePermit},
-    shared::clients::TOPIC_READERS_MAX,
-    support::{locks::lock, stop::stopping},
+    net::admission::TopicMemory,
+    support::stop::stopping,
 };
 
 /// Maximum total size in bytes of the messages returned by one claim.
 const CLAIM_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Divisor for the read-ahead budget of topic subscriptions. Together, they may prefetch about 1/8 of the node's memory
-/// limit for clients.
-const READ_AHEAD_DIVISOR: usize = 8;
 /// Maximum time that a subscription goes without sending an item. Proxies close idle streams, and only a write reveals
 /// that a client has disappeared.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Retry delay in milliseconds suggested to clients when a topic is full or the node has no capacity for another
-/// subscription or claim.
+/// Retry delay in milliseconds suggested to clients when a topic is full.
 const RETRY_MILLIS: u64 = 1_000;
 
 /// An item of a topic subscription stream, paired with the position from which to resume after that item. The item is
@@ -87,16 +79,9 @@ impl Gateway {
         &self,
         caller: Caller,
         time: Duration,
-        is_claim: bool,
-    ) -> Result<(Client, Arc<TopicReader>), Error> {
-        let permit = timeout(time / 2, self.shared.clients.topic_readers.acquire()).await.unwrap_or_default();
-        let permit = permit.ok_or_else(|| {
-            let message =
-                format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; try another node");
-            Error::overloaded(message, RETRY_MILLIS)
-        })?;
-        let unread = Mutex::new(UnreadCharge::new(caller.connection(), 0));
-        let reader = Arc::new(TopicReader { unread, is_claim, _permit: permit });
+        claim_bytes_max: Option<usize>,
+    ) -> Result<(Client, Arc<TopicMemory>), Error> {
+        let reader = Arc::new(TopicMemory::open(&self.connection_of(&caller), claim_bytes_max, time / 2).await?);
         let agent =
             GatewayRelay { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
         Ok((Client::relayed(agent, time), reader))
@@ -113,7 +98,7 @@ impl Gateway {
         let revoked = wait_for_revocation(&self.shared, &caller);
         let closing = self.shared.lifecycle.closing.clone();
         let ended = async move { closing.run_until_cancelled(revoked).await.unwrap_or_else(stopping) }.boxed();
-        let (client, reader) = self.reading_client(caller, time, false).await?;
+        let (client, reader) = self.reading_client(caller, time, None).await?;
         let subscriber = client.topic(topic).subscribe().from(start).await?;
         let first = Ok((None, subscriber.position().to_string()));
         let rest = stream::try_unfold(Subscription { subscriber, reader, ended }, |mut open| async move {
@@ -139,7 +124,7 @@ impl Gateway {
         Admission::new(&self.shared.security, &caller).check_write("topic_claim", prefix.as_bytes())?;
 
         let began = Instant::now();
-        let (client, _reader) = self.reading_client(caller, time, true).await?;
+        let (client, _reader) = self.reading_client(caller, time, Some(CLAIM_BYTES_MAX)).await?;
         let wait = Duration::from_millis(request.wait_ms).min(DEADLINE_MAX).saturating_sub(began.elapsed());
         let visibility = Some(request.visibility_ms).filter(|millis| *millis > 0).map(Duration::from_millis);
         let consume = client.topic(request.topic).consume(request.group).max_bytes(CLAIM_BYTES_MAX);
@@ -219,15 +204,9 @@ fn wire_error(error: &kv_client::Error) -> Error {
     }
 }
 
-struct TopicReader {
-    unread: Mutex<UnreadCharge>,
-    is_claim: bool,
-    _permit: QueuePermit,
-}
-
 struct Subscription {
     subscriber: Subscriber,
-    reader: Arc<TopicReader>,
+    reader: Arc<TopicMemory>,
     /// Resolves when the node shuts down or the client loses a permission.
     ended: BoxFuture<'static, Error>,
 }
@@ -239,7 +218,7 @@ impl Subscription {
                 return at_hand;
             }
             // The previous batch was fully delivered, so release its memory charge.
-            lock(&self.reader.unread).set(0);
+            self.reader.release();
             self.subscriber.next().await
         };
         tokio::select! {
@@ -256,7 +235,7 @@ struct GatewayRelay {
     caller: Caller,
     /// Whether any of the operations that make up this topic request has succeeded yet.
     has_begun: AtomicBool,
-    reader: Option<Arc<TopicReader>>,
+    reader: Option<Arc<TopicMemory>>,
 }
 
 impl GatewayRelay {
@@ -286,12 +265,22 @@ impl GatewayRelay {
         answer.map_err(|error| if is_read { error.with_outcome(Outcome::NotApplied) } else { error })
     }
 
-    /// Returns whether a consumer's claim must wait before it returns a topic message of `bytes` bytes, because the
-    /// node is low on memory for client responses. Always `false` for requests other than claims.
-    fn is_too_large_for_claim(&self, bytes: usize) -> bool {
-        let memory = &self.gateway.shared.clients.memory;
-        self.reader.as_ref().is_some_and(|reader| reader.is_claim)
-            && (memory.is_tight_for(bytes) || (bytes >= SMALL_VALUE_BYTES && memory.is_near_limit_with(bytes)))
+    /// Executes an operation, retrying for up to `time`. Returns its answer, and the size of the messages in it.
+    async fn call_with_retries(&self, call: &Operation, time: Duration) -> Result<(Answered, usize), Error> {
+        let end = Instant::now() + time;
+        loop {
+            match self.call_once(call.clone(), end.duration_since(Instant::now())).await {
+                Ok(answer) => {
+                    self.has_begun.store(true, Ordering::Relaxed);
+                    let has_messages = matches!(answer, Answered::Get(_) | Answered::Messages(_));
+                    let bytes = if has_messages { read_bytes(&answer) } else { 0 };
+                    return Ok((answer, bytes));
+                }
+                Err(error) => {
+                    sleep(self.backoff_after(&error).filter(|pause| Instant::now() + *pause < end).ok_or(error)?).await;
+                }
+            }
+        }
     }
 
     /// Returns the backoff before retrying an operation that failed with `error`, or `None` if the whole topic request
@@ -318,43 +307,14 @@ impl Relay for GatewayRelay {
     fn call(&self, call: Operation, time: Duration) -> BoxFuture<'_, Result<Answered, Error>> {
         let end = Instant::now() + time;
         Box::pin(async move {
-            let answer = loop {
-                match self.call_once(call.clone(), end.duration_since(Instant::now())).await {
-                    // A claim drops a message that doesn't fit, and reads it again once earlier responses have been
-                    // sent.
-                    Ok(answer @ (Answered::Get(_) | Answered::Messages(_)))
-                        if self.is_too_large_for_claim(read_bytes(&answer)) =>
-                    {
-                        let bytes = read_bytes(&answer);
-                        drop(answer);
-                        while self.is_too_large_for_claim(bytes) {
-                            // Claims that hold part of their batch would wait for each other. The threshold ignores the
-                            // few bytes of metadata that every claim holds.
-                            let holds_messages =
-                                self.reader.iter().any(|reader| lock(&reader.unread).bytes() >= SMALL_VALUE_BYTES);
-                            if holds_messages || Instant::now() + time / 4 >= end {
-                                let message = "the node is buffering too many large responses; claim again";
-                                return Err(Error::overloaded(message, RETRY_MILLIS));
-                            }
-                            sleep(Duration::from_millis(RETRY_IMMEDIATELY_MS)).await;
-                        }
-                    }
-                    Ok(answer) => break answer,
-                    Err(error) => {
-                        sleep(self.backoff_after(&error).filter(|pause| Instant::now() + *pause < end).ok_or(error)?)
-                            .await
-                    }
-                }
-            };
-            self.has_begun.store(true, Ordering::Relaxed);
-            if let (Some(reader), Answered::Get(v1::GetResponse { entry: Some(_), .. }) | Answered::Messages(_)) =
-                (&self.reader, &answer)
-            {
-                let mut unread = lock(&reader.unread);
-                let bytes = unread.bytes() + read_bytes(&answer);
-                unread.set(bytes);
+            // The last quarter of the time is for reading again after a wait for memory.
+            let read = || self.call_with_retries(&call, end.duration_since(Instant::now()).max(time / 4));
+            let Some(reader) = &self.reader else { return Ok(read().await?.0) };
+            // A reader that waits for new messages has dropped what it read only to verify its position.
+            if matches!(call, Operation::AwaitMessages(_)) {
+                reader.release();
             }
-            Ok(answer)
+            reader.read(end - time / 4, read).await
         })
     }
 
@@ -363,9 +323,7 @@ impl Relay for GatewayRelay {
     }
 
     fn read_ahead_bytes(&self) -> u64 {
-        let clients = &self.gateway.shared.clients;
-        let readers = TOPIC_READERS_MAX - clients.topic_readers.available_permits();
-        (clients.memory.bytes_max() / READ_AHEAD_DIVISOR / readers.max(1)) as u64
+        self.reader.as_ref().map_or(u64::MAX, |reader| reader.read_ahead_bytes() as u64)
     }
 }
 

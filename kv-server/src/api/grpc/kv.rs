@@ -21,7 +21,7 @@ use crate::{
     convert::error_to_status,
     net::{
         accept::call_errors::{PREVIOUS_ATTEMPTS, timeout_in},
-        limits::connection_state::{ConnectionState, OpenCall},
+        admission::{ConnectionState, OpenCall},
     },
     shared::Shared,
     telemetry::metrics::Method,

@@ -27,7 +27,7 @@ use crate::{
         error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, method_of, operation_from_wire,
     },
     net::{
-        limits::connection_state::ConnectionState,
+        admission::ConnectionState,
         replies::{
             pending_charge::PendingCharge,
             response_stream::{ReplyTo, ResponseSender, ResponseStream},

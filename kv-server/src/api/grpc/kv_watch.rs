@@ -29,7 +29,10 @@ use crate::{
     access::Caller,
     api::gateway::{Gateway, wait_for_revocation},
     convert::{error_to_status, failure_to_wire},
-    net::{limits::connection_state::UnreadCharge, replies::mailbox::Backlog},
+    net::{
+        admission::{Permit, Resource},
+        replies::mailbox::Backlog,
+    },
     support::stop::stopping,
     telemetry::metrics::Method,
 };
@@ -39,7 +42,7 @@ const REQUEST_BYTES: usize = 256;
 
 /// A queued watch request, or the error that terminated the request stream. Boxed because the channel allocates space
 /// for 32 items at a time.
-type QueuedRequest = Box<Result<(v1::WatchRequest, UnreadCharge), Status>>;
+type QueuedRequest = Box<Result<(v1::WatchRequest, Permit), Status>>;
 
 /// The merged response stream of all watches that a client multiplexes on one gRPC call.
 pub(super) struct WatchStream {
@@ -77,13 +80,14 @@ impl WatchStream {
     /// Opens a watch stream and spawns the task that reads its requests.
     pub(super) fn open(gateway: Gateway, caller: Caller, mut inbound: Streaming<v1::WatchRequest>) -> Self {
         let (sender, requests) = mpsc::unbounded_channel();
-        let connection = caller.connection().cloned();
+        let connection = gateway.connection_of(&caller);
+        let backlog = Backlog::new(&connection);
         tokio::spawn(async move {
             let read = async {
                 while let Some(request) = inbound.message().await.transpose() {
                     let bytes = request.as_ref().map_or(0, |request| REQUEST_BYTES + request.encoded_len());
                     let request =
-                        request.map(|request| (detached(request), UnreadCharge::new(connection.as_ref(), bytes)));
+                        request.map(|request| (detached(request), connection.charge(Resource::BufferedFeeds, bytes)));
                     if sender.send(Box::new(request)).is_err() || bytes == 0 {
                         return;
                     }
@@ -96,7 +100,6 @@ impl WatchStream {
         });
         let closing = gateway.shared().lifecycle.closing.clone().cancelled_owned().boxed();
         let revoked = wait_for_revocation(gateway.shared(), &caller);
-        let backlog = Backlog::new(caller.connection());
         let watches = SelectAll::new();
         let ids = BTreeMap::new();
         Self { gateway, caller, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }

@@ -24,7 +24,7 @@ use crate::{
         topics::{SubscriptionItem, TopicError, delivery_ids, id_texts, nack},
     },
     convert::{error_to_status, refused_call},
-    net::accept::call_accounting::AdmittedCall,
+    net::{accept::call_accounting::AdmittedCall, admission::Demand},
 };
 
 /// A request to claim topic messages stops waiting this long before its deadline, so that a message arriving at the
@@ -132,11 +132,10 @@ impl KvService {
             wait_max = wait_max.map(|wait| wait.saturating_sub(*waited));
 
             // A claim that doesn't wait for messages runs like a unary call. Like a read, it may wait for memory, so it
-            // must not hold a write permit.
+            // must not hold a write slot.
             if request.get_ref().wait_ms == 0 {
                 call.set_finite();
-                let permit = Arc::clone(&call.connection().running_reads).acquire_owned().await;
-                call.keep_running_permit(permit.expect("nothing closes the semaphore"));
+                call.keep(call.connection().admit(Demand::Read).await.map_err(|error| error_to_status(&error))?);
             }
         }
 

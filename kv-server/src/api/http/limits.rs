@@ -1,8 +1,7 @@
 //! Limits on HTTP data requests: their share of the port's connections, their body size, and their timeouts.
 //!
-//! A data request counts as an open call on its connection until the last byte of the response is written, so the port
-//! neither closes nor evicts that connection. The request and response bodies count towards the client memory limit
-//! (see `net/limits/memory.rs`).
+//! A data request keeps its connection busy until the last byte of the response is written, so the port doesn't evict
+//! that connection. The request and response bodies pass through [admission](crate::net::admission).
 //!
 //! Invariant: connections that have requested data, whether busy or idle, leave part of the port free. A health check
 //! therefore always finds a free permit, or a connection without a call to evict.
@@ -11,12 +10,7 @@
 //! its connection will close. Long-running requests can't take all slots either, so the remaining slots serve one short
 //! request after another.
 
-use std::{
-    pin::Pin,
-    sync::{Arc, OnceLock},
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -24,22 +18,23 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::StreamExt;
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::Body as _;
 use kv_core::{
     error::{Error, ErrorKind, RETRY_MUCH_LATER_MS},
     types::VALUE_BYTES_MAX,
 };
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task::AbortHandle,
+    sync::Semaphore,
     time::{sleep, timeout},
 };
 
 use super::problem::Problem;
-use crate::net::limits::{
-    connection_state::{ConnectionState, OpenCall},
-    memory::{PortMemory, SMALL_VALUE_BYTES, no_memory_for_request},
+use crate::net::{
+    accept::call_accounting::ResponseBody,
+    admission::{
+        ConnectionState, Demand, OpenCall, Permit, PortMemory, Resource, SMALL_VALUE_BYTES, no_memory_for_request,
+    },
 };
 
 /// Maximum number of HTTP connections reserved for health checks. An eighth of the port's connections are reserved for
@@ -48,19 +43,12 @@ use crate::net::limits::{
 /// Another eighth is reserved for short requests, up to `SHORT_REQUEST_SLOTS_MAX`.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 const SHORT_REQUEST_SLOTS_MAX: usize = 128;
-/// Divisor that gives the memory budget for HTTP request bodies, as a share of the node's memory limit for clients.
-///
-/// Bodies are read immediately while requests use less than this budget. Once it is used up, each large body must first
-/// reserve its memory from a second budget of the same size.
-const BODIES_DIVISOR: usize = 3;
 /// How long a request body may wait for memory before the request is rejected.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for receiving a request body, after which the request is rejected.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for draining the body of a rejected request, after which the error response is sent anyway.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a client to read a response or one chunk of an event stream, after which its connection is closed.
-const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval for checking during shutdown whether all requests have completed.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -71,28 +59,16 @@ pub(super) struct Slots {
     /// Number of HTTP connection slots that are reserved for short requests. Long-running requests, such as event
     /// streams, can't use them.
     free_min: usize,
-    /// Permits for long-running requests, such as long polls and event streams.
-    waits: Arc<Semaphore>,
-    /// The memory budget for large request bodies, with one permit per byte.
-    body_memory: Arc<Semaphore>,
-    /// Counts open requests: each one holds a clone of this `Arc`.
-    open: Arc<()>,
+    memory: Arc<PortMemory>,
 }
 
 impl Slots {
     /// Creates the admission control for an HTTP port that accepts at most `port_connections_max` connections.
-    pub(super) fn new(port_connections_max: usize, memory: &PortMemory) -> Self {
+    pub(super) fn new(port_connections_max: usize, memory: &Arc<PortMemory>) -> Self {
         let eighth = port_connections_max.div_ceil(8);
         let connections_max = port_connections_max - eighth.min(PROBE_CONNECTIONS_MAX);
         let free_min = eighth.min(SHORT_REQUEST_SLOTS_MAX).min(connections_max);
-        Self {
-            connections_max,
-            free: Arc::new(Semaphore::new(connections_max)),
-            free_min,
-            waits: Arc::new(Semaphore::new(connections_max - free_min)),
-            body_memory: Arc::new(Semaphore::new((memory.bytes_max() / BODIES_DIVISOR).min(Semaphore::MAX_PERMITS))),
-            open: Arc::default(),
-        }
+        Self { connections_max, free: Arc::new(Semaphore::new(connections_max)), free_min, memory: Arc::clone(memory) }
     }
 
     /// Admits an HTTP request and registers it as in flight on its connection. A connection's first request takes one
@@ -107,13 +83,9 @@ impl Slots {
         let target_bytes = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
         connection.count_complete(header_bytes + target_bytes);
 
-        let request = OpenRequest {
-            call: connection.call(header_bytes + target_bytes),
-            wait: OnceLock::new(),
-            _open: Arc::clone(&self.open),
-        };
-        let body_memory = Arc::clone(&self.body_memory);
-        Ok(Slot { request: Arc::new(request), body_memory, reserved: None, body_bytes: 0, is_received: false })
+        let call = Arc::new(connection.call(header_bytes + target_bytes));
+        call.keep(connection.charge(Resource::HttpRequests, 1));
+        Ok(Slot { call, body: connection.charge(Resource::PartialBytes, 0), reserved: None, is_received: false })
     }
 
     /// Returns whether the HTTP port has so few free connection slots that they must be kept for short requests.
@@ -124,16 +96,15 @@ impl Slots {
     /// Admits a request as long-running, such as a long poll or an event stream. Fails if the port already has its
     /// maximum number of long-running requests.
     pub(super) fn allow_wait(&self, slot: &Slot) -> Result<(), Error> {
-        let permit = Arc::clone(&self.waits).try_acquire_owned();
-        let permit =
-            permit.map_err(|_| overloaded_error(self.connections_max - self.free_min, "waiting HTTP requests"))?;
-        slot.request.wait.get_or_init(|| permit);
+        let slots = self.connections_max - self.free_min;
+        let permit = slot.call.connection().try_admit(Demand::LongPoll { slots });
+        slot.call.keep(permit.ok_or_else(|| overloaded_error(slots, "waiting HTTP requests"))?);
         Ok(())
     }
 
     /// Waits until all open requests have completed.
     pub(super) async fn until_idle(&self) {
-        while Arc::strong_count(&self.open) > 1 {
+        while self.memory.held(Resource::HttpRequests) > 0 {
             sleep(IDLE_POLL_INTERVAL).await;
         }
     }
@@ -163,21 +134,12 @@ pub(super) async fn discard(connection: &ConnectionState, body: Body) {
     let _late = timeout(DISCARD_TIMEOUT, reads).await;
 }
 
-/// The resources that a request holds until the last byte of its response is written.
-struct OpenRequest {
-    call: OpenCall,
-    wait: OnceLock<OwnedSemaphorePermit>,
-    _open: Arc<()>,
-}
-
 /// A handle to an admitted HTTP request. It tracks the memory used by the request and response bodies.
 pub(super) struct Slot {
-    request: Arc<OpenRequest>,
-    body_memory: Arc<Semaphore>,
-    /// The memory that this request has reserved from the budget for large request bodies, if any.
-    reserved: Option<OwnedSemaphorePermit>,
-    /// Number of bytes of the request's body that currently count towards the connection's memory usage.
-    body_bytes: usize,
+    call: Arc<OpenCall>,
+    /// The memory of the part of the request's body that has arrived, and the reservation for the rest.
+    body: Permit,
+    reserved: Option<Permit>,
     is_received: bool,
 }
 
@@ -205,7 +167,7 @@ impl Slot {
         let receives = async {
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|_| Problem::invalid("the body is truncated or malformed; send it again"))?;
-                self.request.call.connection().count_complete(piece.len());
+                self.call.connection().count_complete(piece.len());
                 bytes += piece.len();
                 if bytes > MESSAGE_BYTES_MAX {
                     return Err(too_long());
@@ -214,7 +176,7 @@ impl Slot {
                 has_memory = has_memory && (bytes < SMALL_VALUE_BYTES || self.reserve_body_memory(length).await);
                 if has_memory && bytes <= VALUE_BYTES_MAX {
                     value.extend_from_slice(&piece);
-                    self.count_body(bytes);
+                    self.body.set(bytes);
                 }
             }
             Ok(())
@@ -239,93 +201,21 @@ impl Slot {
     /// timeout. Without this wait, concurrent uploads could exceed the memory limit, and the node would close their
     /// connections.
     async fn reserve_body_memory(&mut self, length: usize) -> bool {
-        let memory = self.request.call.connection().port_memory();
-        if self.reserved.is_some() || memory.request_bytes() < memory.bytes_max() / BODIES_DIVISOR {
-            return true;
+        if self.reserved.as_ref().is_none_or(|reserved| reserved.amount() == 0) {
+            let admitted = self.call.connection().admit(Demand::Body(length - self.body.amount()));
+            self.reserved = timeout(MEMORY_TIMEOUT, admitted).await.ok().and_then(Result::ok);
         }
-
-        let permits = Arc::clone(&self.body_memory).acquire_many_owned((length - self.body_bytes) as u32);
-        self.reserved = timeout(MEMORY_TIMEOUT, permits).await.ok().and_then(Result::ok);
         self.reserved.is_some()
-    }
-
-    fn count_body(&mut self, bytes: usize) {
-        self.request.call.connection().count_partial(std::mem::replace(&mut self.body_bytes, bytes), bytes);
     }
 
     /// Returns whether the connection can be kept alive for another request.
     pub(super) fn can_keep_alive(&self) -> bool {
-        self.is_received && !self.request.call.connection().is_closing()
+        self.is_received && !self.call.connection().is_closing()
     }
 
     /// Wraps a response body so that, until the body is fully written, the request counts as in flight and the unsent
     /// bytes count towards the memory limit.
     pub(super) fn send(self, body: Body) -> Body {
-        Body::new(ResponseBody { body, request: Arc::clone(&self.request) })
-    }
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        self.count_body(0);
-    }
-}
-
-/// An HTTP response body that keeps its request registered as in flight, and tracks each chunk until the chunk is
-/// written.
-struct ResponseBody {
-    body: Body,
-    request: Arc<OpenRequest>,
-}
-
-impl http_body::Body for ResponseBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(context);
-        polled.map_ok(|frame| frame.map_data(|bytes| Bytes::from_owner(UnsentChunk::new(bytes, &self.request))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// A response chunk waiting to be sent. It is dropped once it is written or the connection closes.
-struct UnsentChunk {
-    bytes: Bytes,
-    timer: AbortHandle,
-    _request: Arc<OpenRequest>,
-}
-
-impl UnsentChunk {
-    fn new(bytes: Bytes, request: &Arc<OpenRequest>) -> Self {
-        let connection = Arc::clone(request.call.connection());
-        let bytes = request.call.hold(bytes);
-        let timer = tokio::spawn(async move {
-            sleep(SEND_TIMEOUT).await;
-            connection.abort();
-        });
-        Self { bytes, timer: timer.abort_handle(), _request: Arc::clone(request) }
-    }
-}
-
-impl AsRef<[u8]> for UnsentChunk {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for UnsentChunk {
-    fn drop(&mut self) {
-        self.timer.abort();
+        ResponseBody::of_http(body, self.call)
     }
 }

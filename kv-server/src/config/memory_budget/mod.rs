@@ -43,7 +43,7 @@ use kv_core::{
 
 use crate::{
     disk::SLED_CACHE_BYTES,
-    net::limits::memory::{UNREAD_BYTES_MAX, UNREAD_BYTES_MIN},
+    net::admission::{UNREAD_BYTES_MAX, UNREAD_BYTES_MIN},
     telemetry::metrics::Metrics,
 };
 
@@ -193,7 +193,7 @@ impl MemoryBudget {
         );
         set_gauge(
             "kv_memory_unread_max_bytes",
-            "Limit on unread responses. Above it, the client with the most unread bytes is disconnected.",
+            "Limit on unread responses. Above it, a client that has stopped reading is disconnected.",
             self.unread_bytes_max,
         );
         set_gauge(

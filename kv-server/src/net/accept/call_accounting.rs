@@ -1,7 +1,5 @@
-//! Accounts for the memory that gRPC calls hold on a connection: every open call, partially received request messages,
-//! and response bytes from when they are passed to HTTP/2 until they are sent. A client call that exceeds one of its
-//! connection's limits waits for a permit. It is rejected if the port's memory is full of requests, or if it would have
-//! to wait behind streams that don't finish.
+//! Passes gRPC calls through [admission](crate::net::admission). Charges every open call, its partially received
+//! messages and its unsent responses to its connection, and makes a client's call wait for its slot.
 //!
 //! Because this layer sees each call from start to finish, it also runs the [`CallMonitor`], which adds error details
 //! to failed calls.
@@ -16,25 +14,22 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, Either},
+};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-use kv_core::error::{Error, RETRY_MUCH_LATER_MS};
+use kv_core::error::Error;
 use kv_proto::methods::{Effect, Method};
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::{CancellationToken, PollSemaphore};
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body as TonicBody, codegen::http};
 
 use super::call_errors::{CallMonitor, is_retried_write, set_outcome_unknown, timeout_in};
 use crate::{
     convert::error_to_status,
-    net::{
-        http2::{CALLS_MIN, streaming_calls_max},
-        limits::{
-            connection_state::{ConnectionState, OpenCall, StreamPermits},
-            memory::no_memory_for_request,
-        },
-    },
+    net::admission::{ConnectionState, Demand, OpenCall, PendingPermit, Permit, Resource, no_memory_for_request},
 };
 
 /// Per-header overhead in bytes that HTTP/2 counts in addition to the header's name and value.
@@ -69,8 +64,8 @@ impl CountedCalls {
         let method = Method::of_path(request.uri().path());
         let is_streaming = method.is_some_and(is_streaming);
         let admission = if is_of_client { admit(connection, method, request.headers()) } else { Ok(None) };
-        let pending_permits = match admission {
-            Ok(pending_permits) => pending_permits,
+        let stream_slot = match admission {
+            Ok(stream_slot) => stream_slot,
             Err(error) => {
                 let is_retried_write = is_retried_write(method, request.headers());
                 discard(request.into_body(), connection);
@@ -88,22 +83,21 @@ impl CountedCalls {
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
         let call = connection.call(header_bytes.sum());
-        let call = Arc::new(if is_streaming { call.streaming(method == Some(Method::Claim)) } else { call });
+        let call = Arc::new(if is_streaming { call.streaming(method == Some(Method::Scan)) } else { call });
 
-        // Gets don't need a permit, because they wait for a memory reservation for their values instead.
-        let permits = match method.filter(|_| is_of_client && !is_streaming) {
+        // Gets don't need a slot, because they wait for memory for their values instead.
+        let demand = match method.filter(|_| is_of_client && !is_streaming) {
             None | Some(Method::Get | Method::GetTtl) => None,
-            Some(method) if method.effect() == Effect::Read => Some(&connection.running_reads),
-            Some(_) => Some(&connection.running_writes),
+            Some(method) if method.effect() == Effect::Read => Some(Demand::Read),
+            Some(_) => Some(Demand::Write),
         };
-        let permits = permits.cloned().map(PollSemaphore::new);
-        let mut request = request.map(|body| RequestBody::new(Some(body), Arc::clone(&call), permits));
+        let mut request = request.map(|body| RequestBody::new(Some(body), Arc::clone(&call), demand));
         request.extensions_mut().insert(Arc::clone(connection));
 
         let monitor = self.closing.as_ref().and_then(|closing| CallMonitor::new(closing, &call, &mut request));
         let time_limit = if monitor.is_none() { timeout_in(request.headers()) } else { None };
-        let response = match method.zip(pending_permits) {
-            Some((method, permits)) => Box::pin(route_streaming(Arc::clone(&self.route), method, permits, request)),
+        let response = match method.zip(stream_slot) {
+            Some((method, slot)) => Box::pin(route_streaming(Arc::clone(&self.route), method, slot, request)),
             None => (self.route)(request.map(TonicBody::new)),
         };
 
@@ -127,61 +121,51 @@ fn is_streaming(method: Method) -> bool {
     matches!(method, Batch | Claim | Scan | Subscribe | Watch | WatchTopology)
 }
 
-type PendingPermits = BoxFuture<'static, Result<StreamPermits, Error>>;
-
-/// Performs admission control for a client call. This runs before the call is set up, so that a flood of rejected calls
-/// uses little memory.
-///
-/// Rejects the call if the port has no memory for it, or if it would have to wait and too many calls are waiting
-/// already. For a streaming call, returns a future that resolves to the call's concurrency permits.
+/// Admits a client's call, and returns the slot that a streaming call must wait for. This runs before the call is set
+/// up, so that a flood of rejected calls uses little memory.
 fn admit(
     connection: &Arc<ConnectionState>,
     method: Option<Method>,
     headers: &http::HeaderMap,
-) -> Result<Option<PendingPermits>, Error> {
+) -> Result<Option<PendingPermit>, Error> {
     let streaming = method.filter(|method| is_streaming(*method));
-    let memory = connection.port_memory();
-    let open = if streaming.is_some() { connection.streaming_calls() } else { connection.single_calls() };
-    if open >= CALLS_MIN && memory.is_full_of_requests_with(0) {
+    if connection.rejects_call(streaming.is_some()) {
         return Err(no_memory_for_request());
     }
 
     let Some(method) = streaming else { return Ok(None) };
-    let mut permits = stream_permits(Arc::clone(connection), method, headers.contains_key("x-forwarded-proto")).boxed();
-    if let Some(available) = (&mut permits).now_or_never() {
-        return Ok(Some(std::future::ready(Ok(available?)).boxed()));
-    }
-
-    let place = Arc::clone(&memory.waiting_streams).try_acquire_owned().map_err(|_| no_memory_for_request())?;
-    Ok(Some(permits.inspect(move |_| drop(place)).boxed()))
+    let is_proxied = headers.contains_key("x-forwarded-proto");
+    Ok(Some(match connection.admit(Demand::Stream { is_watch: method == Method::Watch, is_proxied }) {
+        Either::Left(decided) => Either::Left(std::future::ready(Ok(decided.into_inner()?))),
+        waiting => waiting,
+    }))
 }
 
-/// A request extension attached to a client's streaming call once it has acquired its permits.
+/// A request extension attached to a client's streaming call once it has its slot.
 #[derive(Clone)]
 pub(crate) struct AdmittedCall {
     pub(crate) call: Arc<OpenCall>,
-    /// How long the call waited for its concurrency permits. The request's timeout header doesn't account for this
-    /// time.
+    /// How long the call waited for its slot. The request's timeout header doesn't account for this time.
     pub(crate) waited: Duration,
 }
 
-/// Waits until a client's streaming call has acquired its permits, and then passes it to the handler.
+/// Waits until a client's streaming call has its slot, and then passes it to the handler.
 async fn route_streaming(
     route: Route,
     method: Method,
-    permits: PendingPermits,
+    slot: PendingPermit,
     mut request: http::Request<RequestBody>,
 ) -> http::Response<TonicBody> {
     let began = Instant::now();
     let call = Arc::clone(&request.body().call);
-    let permits = tokio::select! {
+    let slot = tokio::select! {
         biased;
-        permits = permits => permits,
+        slot = slot => slot,
         error = request.body_mut().read_ahead() => Err(error),
     };
 
-    match permits {
-        Ok(permits) => call.keep_stream_permits(permits),
+    match slot {
+        Ok(slot) => call.keep(slot),
         Err(error) => {
             request.body_mut().discard();
             return error_to_status(&error).into_http();
@@ -195,44 +179,12 @@ async fn route_streaming(
     route(request.map(TonicBody::new)).await
 }
 
-/// Acquires the concurrency permits for a streaming call. If none is free, waits for as long as other calls keep
-/// finishing and releasing theirs, and otherwise fails with an overload error.
-async fn stream_permits(
-    connection: Arc<ConnectionState>,
-    method: Method,
-    is_proxied: bool,
-) -> Result<StreamPermits, Error> {
-    let memory = connection.port_memory();
-
-    // A proxy can open another connection when this one runs out of streams, so a rejection would only hurt its
-    // clients.
-    let stream = if is_proxied { connection.streams.try_acquire() } else { connection.streams.acquire().await };
-    if stream.is_none() && !is_proxied {
-        let message = format!(
-            "the connection is at its limit of {} watches, scans, subscriptions and claims; open another channel, or put \
-             several watches on one stream",
-            streaming_calls_max(memory.bytes_max())
-        );
-        return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
-    }
-
-    let mut first = connection.guaranteed_streams.try_acquire();
-    let mut of_port = None;
-    if first.is_none() && method != Method::Watch {
-        of_port = Arc::clone(&memory.extra_streams).try_acquire_owned().ok();
-        if of_port.is_none() {
-            first = Some(connection.guaranteed_streams.acquire().await.ok_or_else(no_memory_for_request)?);
-        }
-    }
-    Ok(StreamPermits { of_connection: [stream, first], _of_port: of_port })
-}
-
 /// Reads and discards the rest of a rejected request's body in the background.
 ///
 /// Resetting the stream instead could close the whole connection. The HTTP/2 library only remembers a few reset
 /// streams, counts data on the others as client errors, and disconnects after too many.
-fn discard(mut body: Incoming, connection: &ConnectionState) {
-    let Ok(permit) = Arc::clone(&connection.port_memory().discards).try_acquire_owned() else { return };
+fn discard(mut body: Incoming, connection: &Arc<ConnectionState>) {
+    let Some(permit) = connection.try_admit(Demand::Discard) else { return };
     tokio::spawn(timeout(DISCARD_TIMEOUT, async move {
         while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {}
         drop(permit);
@@ -243,42 +195,43 @@ fn discard(mut body: Incoming, connection: &ConnectionState) {
 struct RequestBody {
     /// The underlying HTTP body, or `None` once it is exhausted or the call was rejected.
     body: Option<Incoming>,
-    /// The semaphore from which a client's unary call must acquire a permit before it runs. `None` if the call needs no
-    /// permit or already has one.
-    permits: Option<PollSemaphore>,
-    /// Request bytes that arrived while a streaming call was waiting for its permits.
+    /// The slot that a client's unary call must ask for once its request has arrived.
+    demand: Option<Demand>,
+    /// The slot that the call has asked for, but not received yet.
+    slot: Option<PendingPermit>,
+    /// Request bytes that arrived while a streaming call was waiting for its slot.
     buffered: Vec<u8>,
     call: Arc<OpenCall>,
-    prefix: [u8; PREFIX_BYTES],
-    prefix_bytes: usize,
-    /// Number of bytes of the current gRPC message that have not arrived yet. The `received` field counts the bytes
-    /// that have.
-    missing: usize,
+    /// Number of bytes of the current gRPC message that have arrived, including its prefix.
     received: usize,
-    /// Number of bytes currently charged to the connection for this request body.
-    counted: usize,
+    /// Number of bytes of the current message that have not arrived yet. It is only valid once the prefix has.
+    missing: usize,
+    /// Size of the last complete message, in bytes.
+    complete_bytes: usize,
+    /// The memory that is charged to the connection for this request body.
+    charge: Permit,
     /// Number of gRPC messages that were received completely.
     complete_messages: usize,
 }
 
 impl RequestBody {
-    fn new(body: Option<Incoming>, call: Arc<OpenCall>, permits: Option<PollSemaphore>) -> Self {
+    fn new(body: Option<Incoming>, call: Arc<OpenCall>, demand: Option<Demand>) -> Self {
         Self {
             body,
-            permits,
+            demand,
+            slot: None,
             buffered: Vec::new(),
+            charge: call.connection().charge(Resource::PartialBytes, 0),
             call,
-            prefix: [0; PREFIX_BYTES],
-            prefix_bytes: 0,
-            missing: 0,
             received: 0,
-            counted: 0,
+            missing: 0,
+            complete_bytes: 0,
             complete_messages: 0,
         }
     }
 
-    /// Buffers the request body while the call waits for its concurrency permits. This future only completes, with an
-    /// error, if there is no memory for the body.
+    /// Buffers the request body while the call waits for its slot. This future only completes, with an error, if
+    /// there is no memory for the body.
     ///
     /// If the bytes stayed in the HTTP/2 layer, they would bypass the memory limit and use up the flow-control window
     /// that running calls need.
@@ -286,11 +239,11 @@ impl RequestBody {
         while let Some(body) = &mut self.body {
             let Some(Ok(frame)) = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await else { break };
             let Some(piece) = frame.data_ref() else { break };
-            if self.call.connection().port_memory().is_full_of_requests_with(piece.len()) {
+            if self.call.connection().rejects_waiting_request(piece.len()) {
                 return no_memory_for_request();
             }
             self.buffered.extend_from_slice(piece);
-            self.count(self.buffered.capacity());
+            self.charge.set(self.buffered.capacity());
         }
         std::future::pending().await
     }
@@ -298,73 +251,52 @@ impl RequestBody {
     /// Parses the gRPC framing of newly received bytes and updates the connection's memory usage. Only a trailing
     /// partial message counts towards that usage, since complete messages are decoded immediately.
     fn take(&mut self, mut piece: &[u8]) {
-        let mut complete_bytes = 0;
-        while !piece.is_empty() {
-            // A message's length prefix can also be split across several chunks.
-            if self.missing == 0 {
-                let taken = (PREFIX_BYTES - self.prefix_bytes).min(piece.len());
-                self.prefix[self.prefix_bytes..self.prefix_bytes + taken].copy_from_slice(&piece[..taken]);
-                self.prefix_bytes += taken;
-                piece = &piece[taken..];
-                if self.prefix_bytes == PREFIX_BYTES {
-                    let [_, length @ ..] = self.prefix;
-                    self.missing = u32::from_be_bytes(length) as usize;
-                    self.received = 0;
-                    self.prefix_bytes = 0;
-                    if self.missing == 0 {
-                        self.complete_messages += 1;
-                        complete_bytes += PREFIX_BYTES;
-                    }
-                }
-                continue;
-            }
-
-            let taken = self.missing.min(piece.len());
-            self.missing -= taken;
+        while let Some(first) = piece.first() {
+            // The prefix may be split across chunks too. It is a flag, followed by the length in big-endian order.
+            let taken = if self.received < PREFIX_BYTES {
+                self.missing = if self.received == 0 { 0 } else { self.missing << 8 | usize::from(*first) };
+                1
+            } else {
+                let taken = self.missing.min(piece.len());
+                self.missing -= taken;
+                taken
+            };
             self.received += taken;
             piece = &piece[taken..];
-            if self.missing == 0 {
+
+            if self.received >= PREFIX_BYTES && self.missing == 0 {
                 self.complete_messages += 1;
-                complete_bytes += PREFIX_BYTES + self.received;
+                self.complete_bytes = std::mem::take(&mut self.received);
+                self.call.connection().count_complete(self.complete_bytes);
             }
         }
-
-        if complete_bytes > 0 {
-            self.call.connection().count_complete(complete_bytes);
-        }
-        let counts = if self.missing == 0 { 0 } else { self.received };
-        self.count(counts);
+        self.charge.set(self.received.saturating_sub(PREFIX_BYTES));
     }
 
-    /// Returns whether to reject a call whose request is still arriving, in order to free memory. This happens if the
-    /// port is low on memory, and the connection's other incomplete requests use a significant share of it. The call's
-    /// own bytes don't count, so some requests always get to complete.
+    /// Returns whether to reject a unary call whose request is still arriving, in order to free memory.
     fn should_shed(&self) -> bool {
-        let connection = self.call.connection();
-        let memory = connection.port_memory();
-        self.permits.is_some()
-            && self.complete_messages == 0
-            && self.missing > 0
-            && memory.is_near_limit_with(0)
-            && connection.partial_bytes().saturating_sub(self.counted) > memory.bytes_max() / 32
+        let is_arriving = self.demand.is_some() && self.complete_messages == 0 && self.missing > 0;
+        is_arriving && self.call.connection().rejects_upload(self.charge.amount())
     }
 
-    /// Delays a unary call until it gets a concurrency permit, by withholding the end of its request body from the
-    /// handler. While the call waits, its request counts towards the connection's memory usage. If the deadline expires
-    /// first, the call fails with the outcome "not applied".
+    /// Delays a unary call until it gets its slot, by withholding the end of its request body from the handler. While
+    /// the call waits, its request counts towards the connection's memory usage. If the deadline expires first, the
+    /// call fails with the outcome "not applied".
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(permits) = &mut self.permits {
-            let acquired = permits.poll_acquire(context);
-            if acquired.is_pending() && self.counted == 0 {
-                if self.call.connection().port_memory().is_full_of_requests_with(self.received) {
+        if let Some(demand) = self.demand.take() {
+            self.slot = Some(self.call.connection().admit(demand));
+            if matches!(self.slot, Some(Either::Right(_))) {
+                if self.call.connection().rejects_waiting_request(self.complete_bytes) {
                     return self.refuse();
                 }
-                self.count(self.received);
+                self.charge.set(self.complete_bytes);
             }
-
-            self.call.keep_running_permit(ready!(acquired).expect("nothing closes the semaphore"));
-            self.permits = None;
-            self.count(0);
+        }
+        if let Some(slot) = &mut self.slot {
+            let Ok(slot) = ready!(slot.poll_unpin(context)) else { return self.refuse() };
+            self.call.keep(slot);
+            self.slot = None;
+            self.charge.set(0);
         }
 
         if self.complete_messages == 1 {
@@ -382,21 +314,8 @@ impl RequestBody {
         if let Some(body) = self.body.take() {
             discard(body, self.call.connection());
         }
-        self.permits = None;
-        self.count(0);
-    }
-
-    fn count(&mut self, bytes: usize) {
-        let before = std::mem::replace(&mut self.counted, bytes);
-        if before != bytes {
-            self.call.connection().count_partial(before, bytes);
-        }
-    }
-}
-
-impl Drop for RequestBody {
-    fn drop(&mut self) {
-        self.count(0);
+        (self.demand, self.slot) = (None, None);
+        self.charge.set(0);
     }
 }
 
@@ -413,7 +332,7 @@ impl Body for RequestBody {
             let Some(body) = &mut self.body else { return self.poll_end(context) };
             Pin::new(body).poll_frame(context).map_err(|error| Status::from_error(error.into()))
         } else {
-            self.count(0);
+            self.charge.set(0);
             Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.buffered).into()))))
         };
         let mut is_over = false;
@@ -442,12 +361,20 @@ impl Body for RequestBody {
     }
 }
 
-/// A response body that charges each chunk to the connection's memory usage when the chunk is passed to HTTP/2.
+/// A response body that charges each chunk to the connection's memory usage when the chunk is passed to the HTTP
+/// library. The HTTP port uses it too.
 pub(crate) struct ResponseBody {
     body: TonicBody,
     /// Keeps the call open until the response body is dropped. `None` for a rejected call, which was never opened.
     call: Option<Arc<OpenCall>>,
     monitor: Option<CallMonitor>,
+}
+
+impl ResponseBody {
+    /// Wraps the response body of an HTTP request, which stays open until the body is dropped.
+    pub(crate) fn of_http(body: axum::body::Body, call: Arc<OpenCall>) -> axum::body::Body {
+        axum::body::Body::new(Self { body: TonicBody::new(body), call: Some(call), monitor: None })
+    }
 }
 
 impl Body for ResponseBody {
@@ -457,9 +384,9 @@ impl Body for ResponseBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Self { body, call: Some(call), monitor } = &mut *self else { return Poll::Ready(None) };
 
-        // Send no more data on an aborted connection. Otherwise its streams would keep producing until the connection's
-        // own task runs and terminates them.
-        if call.connection().is_aborted() {
+        // Send no more data on an aborted HTTP/2 connection. Otherwise its streams would keep producing until the
+        // connection's own task runs and terminates them.
+        if call.connection().is_aborted() && call.connection().speaks_http2() {
             return Poll::Pending;
         }
         let mut polled = Pin::new(body).poll_frame(context);
@@ -484,7 +411,7 @@ impl Body for ResponseBody {
 mod tests {
 
     use super::*;
-    use crate::net::limits::memory::{PortMemory, UNREAD_BYTES_MAX};
+    use crate::net::admission::{PortMemory, UNREAD_BYTES_MAX};
     use crate::telemetry::metrics::UnreadCounters;
 
     #[test]
@@ -509,10 +436,10 @@ mod tests {
         assert_eq!(counts(&mut asked, &[7; 600]), 600);
         assert_eq!(counts(&mut asked, &[7; 399]), 999);
         assert_eq!(counts(&mut asked, &[7, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 7]), 1);
-        assert_eq!((connection.partial_bytes(), connection.complete_bytes()), (1, 3 + 5 + 1_000 + 5 + 5));
+        assert_eq!((connection.held(Resource::PartialBytes), connection.complete_bytes()), (1, 3 + 5 + 1_000 + 5 + 5));
 
         drop(asked);
-        assert_eq!((memory.request_bytes(), connection.partial_bytes()), (own, 0));
+        assert_eq!((memory.request_bytes(), connection.held(Resource::PartialBytes)), (own, 0));
         drop(call);
         assert_eq!(memory.request_bytes(), 0);
         assert!(connection.is_idle());

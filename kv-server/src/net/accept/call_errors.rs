@@ -36,7 +36,7 @@ use tonic::{
 
 use crate::{
     convert::{bounded_status, error_to_status, error_to_wire, parse_timeout},
-    net::limits::{connection_state::OpenCall, eviction::CLOSE_TIMEOUT},
+    net::{admission::OpenCall, limits::eviction::CLOSE_TIMEOUT},
 };
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -229,10 +229,7 @@ fn kind(code: Code) -> v1::ErrorKind {
 mod tests {
     use super::*;
     use crate::{
-        net::limits::{
-            connection_state::ConnectionState,
-            memory::{PortMemory, UNREAD_BYTES_MAX},
-        },
+        net::admission::{ConnectionState, PortMemory, UNREAD_BYTES_MAX},
         telemetry::metrics::UnreadCounters,
     };
 

@@ -16,7 +16,7 @@ use super::{
     socket::Socket,
     upload::UploadProgress,
 };
-use crate::net::limits::{connection_state::ConnectionState, rate_limit::RateLimiter};
+use crate::net::{admission::ConnectionState, limits::rate_limit::RateLimiter};
 
 /// Maximum number of bytes that a connection may read before it yields to other tasks. Without this, a client that
 /// sends continuously would monopolize the event loop.
@@ -48,7 +48,7 @@ impl Drop for Connection {
 impl Connection {
     /// Creates a connection from an accepted socket.
     pub(crate) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
-        let read_buffer = rate_limiter.is_none().then(|| ReadBuffer::new(Arc::clone(&state)));
+        let read_buffer = rate_limiter.is_none().then(|| ReadBuffer::new(&state));
         Self {
             socket,
             state,
@@ -87,11 +87,12 @@ impl Connection {
         }
     }
 
-    /// Reports the number of bytes written to the connection's rate limiter, if the write succeeded. The more data a
-    /// client receives, the more HTTP/2 control frames the limiter allows it to send.
+    /// Records the number of bytes written, if the write succeeded. They show that the client is reading, and the rate
+    /// limiter allows it more HTTP/2 control frames in return.
     fn count_sent(&mut self, written: &Poll<io::Result<usize>>) {
-        if let (Some(rate_limiter), Poll::Ready(Ok(bytes))) = (&mut self.rate_limiter, written) {
-            rate_limiter.record_sent(*bytes);
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.state.record_sent(*bytes);
+            self.rate_limiter.iter_mut().for_each(|rate_limiter| rate_limiter.record_sent(*bytes));
         }
     }
 
@@ -150,7 +151,7 @@ impl AsyncRead for Connection {
                 read_buffer.record_read(bytes);
             }
             if connection.upload.record_read(bytes, connection.state.complete_bytes()) {
-                connection.state.report_progress();
+                connection.state.streams().iter().for_each(|stream| stream.report_progress());
             }
             if let Some(rate_limiter) = &mut connection.rate_limiter {
                 let passed = rate_limiter.read(&into.filled()[before..]);

@@ -22,10 +22,9 @@ use tokio::{
 use crate::{
     net::{
         accept::{connection::Connection, socket::SocketAcceptor},
+        admission::{ConnectionState, PortMemory, UNREAD_BYTES_MAX},
         limits::{
-            connection_state::ConnectionState,
             eviction::{Evictor, PortLimits, SWEEP_INTERVAL},
-            memory::{PortMemory, UNREAD_BYTES_MAX},
             rate_limit::RateLimiter,
         },
         port::Port,

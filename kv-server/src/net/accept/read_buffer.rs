@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::net::limits::connection_state::ConnectionState;
+use crate::net::admission::{ConnectionState, Permit, Resource};
 
 /// Maximum size of a single socket read on the HTTP port, in bytes. A read of one more byte would fill hyper's buffer,
 /// and make hyper double it.
@@ -18,36 +18,27 @@ const UNCOUNTED_BYTES: usize = 2 * READ_BYTES_MAX;
 /// Estimates the size of hyper's read buffer for one connection, and counts anything above a fixed baseline towards the
 /// port's memory limit.
 pub(super) struct ReadBuffer {
-    connection: Arc<ConnectionState>,
     /// Total size of the complete requests received on this connection, as of the last socket read. An increase shows
     /// that the server consumed the buffered bytes, so `read_bytes` is reset to zero.
     complete_bytes: u64,
     read_bytes: usize,
-    /// Number of bytes charged to the connection. This never decreases, because hyper's buffer does not shrink.
-    counted_bytes: usize,
+    /// The memory charged to the connection. This never decreases, because hyper's buffer does not shrink.
+    charge: Permit,
 }
 
 impl ReadBuffer {
-    pub(super) fn new(connection: Arc<ConnectionState>) -> Self {
-        Self { connection, complete_bytes: 0, read_bytes: 0, counted_bytes: 0 }
+    pub(super) fn new(connection: &Arc<ConnectionState>) -> Self {
+        Self { complete_bytes: 0, read_bytes: 0, charge: connection.charge(Resource::PartialBytes, 0) }
     }
 
     pub(super) fn record_read(&mut self, bytes: usize) {
-        let complete_bytes = self.connection.complete_bytes();
+        let complete_bytes = self.charge.connection().complete_bytes();
         if std::mem::replace(&mut self.complete_bytes, complete_bytes) != complete_bytes {
             self.read_bytes = 0;
         }
         self.read_bytes += bytes;
 
         let excess = self.read_bytes.saturating_sub(UNCOUNTED_BYTES);
-        if excess > self.counted_bytes {
-            self.connection.count_partial(std::mem::replace(&mut self.counted_bytes, excess), excess);
-        }
-    }
-}
-
-impl Drop for ReadBuffer {
-    fn drop(&mut self) {
-        self.connection.count_partial(self.counted_bytes, 0);
+        self.charge.set(excess.max(self.charge.amount()));
     }
 }

@@ -32,7 +32,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::{
     net::{
-        limits::connection_state::ConnectionState,
+        admission::ConnectionState,
         port::Port,
         tls::{Credentials, NodeTls},
     },

@@ -12,7 +12,8 @@
 //!
 //! A connection that makes no call soon after it is opened is closed even if the port is not full. This covers
 //! incomplete handshakes, endless headers and port scanners. A connection that has made a call may stay idle for as
-//! long as it responds to keepalive pings. The HTTP port has no pings, so it also has an idle timeout.
+//! long as it responds to keepalive pings. The HTTP port has no pings, so it also has an idle timeout, and closes a
+//! connection that has stopped reading.
 //!
 //! HTTP/2 connections are sent a GOAWAY first. A call that is being sent at that moment is either served or retried
 //! elsewhere, so no call is lost. The connection's permit is released immediately, and the connection has
@@ -31,7 +32,7 @@ use std::{
 
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::{net::limits::connection_state::ConnectionState, support::locks::lock};
+use crate::{net::admission::ConnectionState, support::locks::lock};
 
 /// A full port evicts connections in batches of `1 / EVICTION_DIVISOR` of its connection limit, so that it doesn't have
 /// to search for a victim for every new connection. Connections that never made a call are the exception: they are
@@ -49,6 +50,9 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Closing connections don't count towards the port's connection limit, so their number is also capped at an eighth of
 /// that limit.
 const CLOSING_MAX: usize = 128;
+
+/// On a port with an idle timeout, a connection is closed once it has read nothing of its response for this long.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The connection limit and timeouts of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,15 +123,16 @@ impl Evictor {
         self.close_all(candidates.iter().take(count))
     }
 
-    /// Closes the connections that were idle for too long, or that didn't make their first call in time. Returns the
-    /// number closed.
+    /// Closes the connections that were idle or stalled for too long, or that didn't make their first call in time.
+    /// Returns the number closed.
     pub(crate) fn close_unused(&self, now: Instant) -> usize {
         let late = |connection: &Arc<ConnectionState>| {
             let wait =
                 if connection.has_called() { self.limits.idle_timeout } else { Some(self.limits.first_call_timeout) };
-            connection.is_idle()
-                && wait.is_some_and(|wait| now.duration_since(connection.idle_since()) >= wait)
-                && !connection.is_closing()
+            let is_unused =
+                connection.is_idle() && wait.is_some_and(|wait| now.duration_since(connection.idle_since()) >= wait);
+            let is_stalled = self.limits.idle_timeout.is_some() && connection.stalled_for() >= READ_TIMEOUT;
+            (is_unused || is_stalled) && !connection.is_closing()
         };
         self.close_all(self.open().iter().filter(|connection| late(connection)))
     }
@@ -170,7 +175,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
-    use crate::net::limits::memory::{PortMemory, UNREAD_BYTES_MAX};
+    use crate::net::admission::{PortMemory, UNREAD_BYTES_MAX};
     use crate::telemetry::metrics::UnreadCounters;
 
     const WAIT: Duration = Duration::from_secs(20);
@@ -272,5 +277,21 @@ mod tests {
         assert_eq!((evictor.0.close_unused(due), evictor.0.close_unused(due + 100 * WAIT)), (1, 0));
         assert!(idle.is_aborted());
         assert!(!busy.is_aborted());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_may_take_any_time_as_long_as_its_client_keeps_reading() {
+        let limits = PortLimits { connections_max: 4, first_call_timeout: WAIT, idle_timeout: Some(WAIT) };
+        let evictor = (Evictor::new(limits), evictor(4).1);
+        let [slow, stalled] = [add(&evictor, 1), add(&evictor, 1)];
+        let unsent = [&slow, &stalled].map(|connection| connection.call(0).hold(vec![0; 100_000].into()));
+        for _ in 0..5 {
+            tokio::time::advance(READ_TIMEOUT / 2).await;
+            slow.record_sent(1_000);
+            evictor.0.close_unused(Instant::now());
+        }
+        drop(unsent);
+        evictor.0.close_unused(Instant::now());
+        assert_eq!((slow.is_aborted(), stalled.is_aborted()), (false, true));
     }
 }

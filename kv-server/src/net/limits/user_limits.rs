@@ -11,8 +11,10 @@ use std::{
 
 use kv_core::{error::Error, types::Time, users::Limits};
 
-use super::connection_state::ConnectionState;
-use crate::support::{clock, locks::lock};
+use crate::{
+    net::admission::ConnectionState,
+    support::{clock, locks::lock},
+};
 
 /// Scale factor for token bucket balances, which are stored in millionths of a token. That way, each microsecond
 /// refills a whole number of units at any rate.

@@ -5,8 +5,7 @@
 //!
 //! Invariant: the responses buffered for one reader are limited to [`BACKLOG_BYTES_MAX`], and count as unread responses
 //! of its connection. Any additional response is dropped, and its poll is resent once the reader has caught up to it. A
-//! large response is also dropped and retried while the port is low on memory, but at most [`DEFERRALS_MAX`] times,
-//! because the shortage may be caused by clients that never read.
+//! response that is not admitted is dropped too, and its poll is resent once memory has been reserved for it.
 //!
 //! Invariant: a watch holds its [`WatchSlot`] until its last poll has finished. The watch limits therefore also bound
 //! the polls of watches that are opened and closed in quick succession.
@@ -18,7 +17,6 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{self, Waker},
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -35,10 +33,7 @@ use prometheus::{Gauge, IntCounter};
 
 use crate::{
     convert::unexpected_answer,
-    net::limits::{
-        connection_state::{ConnectionState, UnreadCharge},
-        memory::{PortMemory, SMALL_VALUE_BYTES},
-    },
+    net::admission::{ConnectionState, Demand, Permit, Resource},
     support::locks::lock,
     telemetry::metrics::Metrics,
 };
@@ -54,10 +49,6 @@ const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The watch responses buffered for one client stream may use at most `1 / BACKLOG_DIVISOR` of the port's memory limit,
 /// and never more than `BACKLOG_BYTES_MAX`.
 const BACKLOG_DIVISOR: usize = 8;
-/// Maximum number of times that a shard's response to a watch is dropped because memory is low. Each time, the watch's
-/// request is resent after `DEFERRAL_DELAY`.
-const DEFERRALS_MAX: u8 = 20;
-const DEFERRAL_DELAY: Duration = Duration::from_millis(50);
 
 /// The node-wide limits and metrics for watches.
 pub(crate) struct WatchLimits {
@@ -122,47 +113,45 @@ impl Drop for WatchSlot {
 
 /// Tracks the total size of the watch responses buffered for one client stream, which may carry many watches.
 pub(crate) struct Backlog {
-    connection: Option<Arc<ConnectionState>>,
+    connection: Arc<ConnectionState>,
     bytes: AtomicUsize,
 }
 
 impl Backlog {
-    /// Creates an empty backlog whose memory is charged to `connection`, if given.
-    pub(crate) fn new(connection: Option<&Arc<ConnectionState>>) -> Arc<Self> {
-        Arc::new(Self { connection: connection.cloned(), bytes: AtomicUsize::new(0) })
+    /// Creates an empty backlog whose memory is charged to `connection`.
+    pub(crate) fn new(connection: &Arc<ConnectionState>) -> Arc<Self> {
+        Arc::new(Self { connection: Arc::clone(connection), bytes: AtomicUsize::new(0) })
     }
 
-    /// Counts a watch response of `bytes` bytes towards the client stream's buffer limit. Returns `None` if that buffer
-    /// is full. Also returns `None`, and increments `deferrals`, if the response is large, the port is low on memory,
-    /// and `deferrals` is still below `DEFERRALS_MAX`.
-    fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<BacklogCharge> {
-        let port = self.connection.as_ref().map(|connection| connection.port_memory());
-        let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
-        if bytes > 0 && self.bytes.load(Ordering::Relaxed) >= bytes_max {
-            return None;
+    /// Charges a watch response of `bytes` bytes, for which memory may have been `reserved`. If there is no room, fails
+    /// with the number of bytes to reserve for the next attempt, which is 0 if only this backlog is full.
+    fn add(self: &Arc<Self>, bytes: usize, reserved: Option<Permit>) -> Result<BacklogCharge, usize> {
+        let held = self.bytes.load(Ordering::Relaxed);
+        if bytes > 0 && held >= BACKLOG_BYTES_MAX.min(self.connection.port_memory().bytes_max() / BACKLOG_DIVISOR) {
+            return Err(0);
         }
 
-        let is_over_budget = |port: &PortMemory| {
-            port.is_tight_for(bytes) || (bytes >= SMALL_VALUE_BYTES && port.is_near_limit_with(bytes))
-        };
-        if *deferrals < DEFERRALS_MAX && port.is_some_and(|port| is_over_budget(port)) {
-            *deferrals += 1;
-            return None;
-        }
+        // The stream also holds an encoded copy of the response that it is sending.
+        let needed = if held == 0 { 2 * bytes } else { bytes };
+        let reserved = reserved.filter(|reserved| reserved.amount() >= bytes);
+        let mut copy = reserved.or_else(|| self.connection.try_admit(Demand::Feed(needed))).ok_or(needed)?;
+        copy.set(copy.amount() - bytes);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(BacklogCharge { backlog: Arc::clone(self), unread: UnreadCharge::new(self.connection.as_ref(), bytes) })
+        let buffered = self.connection.charge(Resource::BufferedFeeds, bytes);
+        Ok(BacklogCharge { backlog: Arc::clone(self), buffered, _copy: copy })
     }
 }
 
 /// Counts a buffered watch response towards its client stream's buffer limit until this value is dropped.
 pub(crate) struct BacklogCharge {
     backlog: Arc<Backlog>,
-    unread: UnreadCharge,
+    buffered: Permit,
+    _copy: Permit,
 }
 
 impl Drop for BacklogCharge {
     fn drop(&mut self) {
-        self.backlog.bytes.fetch_sub(self.unread.bytes(), Ordering::Relaxed);
+        self.backlog.bytes.fetch_sub(self.buffered.amount(), Ordering::Relaxed);
     }
 }
 
@@ -262,7 +251,9 @@ pub(crate) struct Poll {
     pub(crate) node: NodeId,
     pub(crate) shard: ShardId,
     pub(crate) deadline_micros: u32,
-    deferrals: u8,
+    /// The memory to reserve before the request is resent, in bytes, and the reservation once it is made.
+    needed_bytes: u32,
+    reserved: Option<Box<Permit>>,
     arc: shard_map::Arc,
     after: Option<Revision>,
     /// The random id (generation) that the shard sent along with the revision `after`, or 0 if there is none. A shard
@@ -293,7 +284,8 @@ impl Poll {
             node,
             shard,
             deadline_micros,
-            deferrals: 0,
+            needed_bytes: 0,
+            reserved: None,
             arc,
             after,
             generation: Generation::number(generation),
@@ -307,10 +299,13 @@ impl Poll {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// Returns how long to wait before resending this watch request after its response was dropped. The delay is zero
-    /// unless a response to this request was ever dropped because the port was low on memory.
-    pub(crate) fn retry_delay(&self) -> Duration {
-        if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
+    /// Waits until there is room for the response that was dropped, and returns the request to be resent.
+    pub(crate) async fn until_room(mut self: Box<Self>) -> Box<Self> {
+        if self.needed_bytes > 0 {
+            let demand = Demand::Feed(self.needed_bytes as usize);
+            self.reserved = self.mailbox.backlog.connection.admit(demand).await.ok().map(Box::new);
+        }
+        self
     }
 
     /// Returns whether the watch that made this request is still open.
@@ -353,9 +348,12 @@ impl Poll {
         let events = result.iter().flatten().flat_map(|changes| changes.changes.iter().chain(&changes.listed));
         let mailbox = Arc::clone(&self.mailbox);
         let bytes = events.map(|event| size_of::<Event>() + event.bytes()).sum();
-        let item = match mailbox.backlog.add(bytes, &mut self.deferrals) {
-            Some(kept) => MailboxItem::Answer(self.id, result, kept),
-            None => MailboxItem::Retry(self),
+        let item = match mailbox.backlog.add(bytes, self.reserved.take().map(|reserved| *reserved)) {
+            Ok(kept) => MailboxItem::Answer(self.id, result, kept),
+            Err(needed_bytes) => {
+                self.needed_bytes = needed_bytes as u32;
+                MailboxItem::Retry(self)
+            }
         };
 
         let mut waiting = lock(&mailbox.waiting);
@@ -375,65 +373,39 @@ impl Poll {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::{
-        types::{Key, Value},
-        watch::EventKind,
+    use super::*;
+    use crate::{
+        net::admission::{
+            PortMemory, UNREAD_BYTES_MAX,
+            tests::watch_data::{change, poll},
+        },
+        telemetry::metrics::UnreadCounters,
     };
 
-    use super::*;
-    use crate::{net::limits::memory::UNREAD_BYTES_MAX, telemetry::metrics::UnreadCounters};
-
     const MIB: usize = 1024 * 1024;
-
-    fn poll(mailbox: &Arc<Mailbox>) -> Box<Poll> {
-        let range = KeyRange::default();
-        let arc = shard_map::Arc::RING;
-        let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
-        Poll::new(
-            mailbox,
-            WatchCall { id: 1, backoff_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
-        )
-    }
 
     fn large_change() -> Box<Changes> {
         change(MIB)
     }
 
-    fn change(bytes: usize) -> Box<Changes> {
-        let key = Key::new("k").unwrap();
-        let value = Value::new(vec![7; bytes]).unwrap();
-        let revision = Revision(1);
-        let changes = vec![Event { kind: EventKind::Put, key, revision, place: revision, value }];
-        let arc = shard_map::Arc::RING;
-        Box::new(Changes {
-            arc,
-            shard: ShardId(1),
-            revision,
-            generation: None,
-            changes,
-            listed: Vec::new(),
-            unlisted: None,
-        })
-    }
-
-    #[test]
-    fn a_large_change_for_many_watchers_is_deferred_and_closes_no_connection() {
+    #[tokio::test(start_paused = true)]
+    async fn a_large_change_for_many_watchers_is_deferred_and_closes_no_connection() {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
-        let open = |connection| {
-            Mailbox::open(KeyRange::default(), false, Backlog::new(Some(connection)), watches.slot(1).unwrap())
-        };
+        let open =
+            |connection| Mailbox::open(KeyRange::default(), false, Backlog::new(connection), watches.slot(1).unwrap());
         let mailboxes: Vec<_> = connections.iter().map(open).collect();
         mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(large_change())))));
         assert!(memory.bytes() <= 4 * MIB);
         assert!(!connections.iter().any(|connection| connection.is_aborted()));
-        let mut times = 0;
-        while let Some(MailboxItem::Retry(poll)) = mailboxes[19].take() {
-            times += 1;
-            poll.answer(Ok(Answer::Changes(Some(large_change()))));
-        }
-        assert_eq!(times, DEFERRALS_MAX);
+
+        let Some(MailboxItem::Retry(poll)) = mailboxes[19].take() else { panic!("the last change was not deferred") };
+        let mut deferred = std::pin::pin!(poll.until_room());
+        assert!(tokio::time::timeout(std::time::Duration::from_secs(60), &mut deferred).await.is_err());
+        drop(mailboxes[0].take());
+        deferred.await.answer(Ok(Answer::Changes(Some(large_change()))));
+        assert!(matches!(mailboxes[19].take(), Some(MailboxItem::Answer(..))));
     }
 
     #[test]
@@ -441,8 +413,7 @@ mod tests {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connection = ConnectionState::open(&memory, None);
-        let open =
-            |_| Mailbox::open(KeyRange::default(), false, Backlog::new(Some(&connection)), watches.slot(1).unwrap());
+        let open = |_| Mailbox::open(KeyRange::default(), false, Backlog::new(&connection), watches.slot(1).unwrap());
         let mailboxes: Vec<_> = (0..500).map(open).collect();
 
         for mailbox in &mailboxes {
@@ -455,7 +426,7 @@ mod tests {
     #[test]
     fn a_full_backlog_drops_answers_and_a_closed_mailbox_frees_them() {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
-        let backlog = Backlog::new(Some(&ConnectionState::open(&memory, None)));
+        let backlog = Backlog::new(&ConnectionState::open(&memory, None));
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
         let changes = large_change();

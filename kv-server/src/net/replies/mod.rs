@@ -4,7 +4,5 @@
 //! to its user's rate limits and audits it once its result is known.
 
 pub(crate) mod mailbox;
-#[cfg(test)]
-mod memory_tests;
 pub(crate) mod pending_charge;
 pub(crate) mod response_stream;

@@ -24,15 +24,12 @@ use tonic::Status;
 use super::{mailbox, pending_charge::PendingCharge};
 use crate::{
     convert::answer_to_result,
-    net::limits::{
-        connection_state::ConnectionState,
-        memory::{SMALL_VALUE_BYTES, StreamQueue, no_memory_for_value},
-    },
+    net::admission::{ConnectionState, Permit, Resource, SMALL_VALUE_BYTES, StreamQueue, no_memory_for_value},
     support::locks::lock,
 };
 
 /// Maximum unsent bytes per batch stream. Above this, the client is assumed not to be reading, so the stream is closed
-/// and its queue is dropped. `memory.rs` limits the total across all streams of a port.
+/// and its queue is dropped. Admission limits the total across all streams of a port.
 const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The channel on which a single call receives its result.
@@ -72,7 +69,15 @@ impl ResponseSender {
         let queue = Arc::new(ResponseQueue {
             connection: Arc::clone(connection),
             outstanding: AtomicUsize::new(0),
-            waiting: Mutex::default(),
+            waiting: Mutex::new(QueueState {
+                results: Vec::new(),
+                read_bytes: 0,
+                messages: VecDeque::new(),
+                queued: connection.charge(Resource::Queued, 0),
+                has_ended: false,
+                takes_progress: false,
+                waker: None,
+            }),
         });
         connection.add_stream(Arc::<ResponseQueue>::downgrade(&queue));
         let (is_from_node, takes_map_changes) = Default::default();
@@ -127,25 +132,22 @@ impl ResponseSender {
         let mut result = answer_to_result(operation, result);
         let mut waiting = lock(&self.queue.waiting);
 
-        if value_bytes >= SMALL_VALUE_BYTES {
+        if value_bytes >= SMALL_VALUE_BYTES || is_range_result {
+            let connection = &self.queue.connection;
+            let memory = connection.port_memory();
+            let bytes = if is_range_result { result.encoded_len() } else { value_bytes };
             // The port only accounts for results once they are flushed, so add the unflushed bytes here.
-            let memory = self.queue.connection.port_memory();
-            let unsent = waiting.read_bytes + waiting.bytes;
-            if unsent < STREAM_UNREAD_BYTES_MAX / 4 * 3 && memory.admits_value(waiting.read_bytes + value_bytes, unsent)
-            {
-                waiting.read_bytes += value_bytes;
+            let unflushed = waiting.read_bytes;
+            let is_admitted = if is_range_result {
+                memory.admits_page(unflushed + bytes, unflushed + connection.unsent_bytes())
+            } else {
+                let unsent = unflushed + waiting.queued.amount();
+                unsent < STREAM_UNREAD_BYTES_MAX / 4 * 3 && memory.admits_value(unflushed + bytes, unsent)
+            };
+            if is_admitted {
+                waiting.read_bytes += bytes;
             } else {
                 result = answer_to_result(operation, Err(no_memory_for_value()));
-            }
-        } else if is_range_result {
-            let bytes = result.encoded_len();
-            let connection = &self.queue.connection;
-            let unsent = waiting.read_bytes + waiting.bytes + connection.held_bytes();
-            if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.read_bytes + bytes) {
-                let refusal = Error::overloaded("too many large values are waiting to be sent; retry shortly", 50);
-                result = answer_to_result(operation, Err(refusal));
-            } else {
-                waiting.read_bytes += bytes;
             }
         }
 
@@ -228,15 +230,14 @@ struct ResponseQueue {
     waiting: Mutex<QueueState>,
 }
 
-#[derive(Default)]
 struct QueueState {
     /// Results that were buffered but not flushed yet.
     results: Vec<v1::Result>,
     /// Total size in bytes of the unflushed results that carry bulk data: scan pages, watch changes and large values.
     read_bytes: usize,
     messages: VecDeque<Outgoing>,
-    /// Total size of the queued `messages`, in bytes.
-    bytes: usize,
+    /// The memory of the queued `messages`.
+    queued: Permit,
     /// Whether the stream has ended and accepts no more messages.
     has_ended: bool,
     takes_progress: bool,
@@ -248,7 +249,7 @@ impl QueueState {
         if self.has_ended {
             return;
         }
-        self.bytes += outgoing.bytes;
+        self.queued.set(self.queued.amount() + outgoing.bytes);
         self.messages.push_back(outgoing);
         self.wake();
     }
@@ -270,7 +271,7 @@ impl QueueState {
 
 impl StreamQueue for ResponseQueue {
     fn bytes(&self) -> usize {
-        lock(&self.waiting).bytes
+        lock(&self.waiting).queued.amount()
     }
 
     fn report_progress(&self) {
@@ -291,8 +292,7 @@ impl StreamQueue for ResponseQueue {
 
 impl ResponseQueue {
     fn clear(&self, waiting: &mut QueueState, reason: Option<Status>) {
-        self.connection.remove_queued(waiting.bytes);
-        waiting.bytes = 0;
+        waiting.queued.set(0);
         waiting.messages = VecDeque::new();
         waiting.results = Vec::new();
         waiting.end(reason);
@@ -302,10 +302,9 @@ impl ResponseQueue {
         if waiting.has_ended {
             return;
         }
-        if waiting.bytes + bytes > STREAM_UNREAD_BYTES_MAX {
+        if waiting.queued.amount() + bytes > STREAM_UNREAD_BYTES_MAX {
             return self.clear(waiting, Some(Status::resource_exhausted("the client is not reading its responses")));
         }
-        self.connection.add_queued(bytes);
         let count = results.len();
         let batch = v1::BatchResponse { results, map };
         let message = Ok(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) });
@@ -331,10 +330,10 @@ impl Stream for ResponseStream {
             waiting.waker = Some(context.waker().clone());
             return Poll::Pending;
         };
-        waiting.bytes -= outgoing.bytes;
+        let left = waiting.queued.amount() - outgoing.bytes;
+        waiting.queued.set(left);
         drop(waiting);
         self.queue.outstanding.fetch_sub(outgoing.results, Ordering::Relaxed);
-        self.queue.connection.remove_queued(outgoing.bytes);
         Poll::Ready(Some(outgoing.message))
     }
 }
@@ -379,7 +378,7 @@ impl OpenStreams {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::net::limits::memory::{PortMemory, UNREAD_BYTES_MAX};
+    use crate::net::admission::{PortMemory, UNREAD_BYTES_MAX};
     use crate::telemetry::metrics::UnreadCounters;
     use kv_core::{
         scan::{Found, Page},

@@ -24,7 +24,10 @@ use tokio::{
 use tokio_util::codec::{Decoder, LengthDelimitedCodec};
 use tonic::Status;
 
-use crate::net::{dial::PingFrequency, limits::connection_state::ConnectionState};
+use crate::net::{
+    admission::{ConnectionState, Permit, Resource},
+    dial::PingFrequency,
+};
 
 /// The first bytes of a framed peer connection. The first byte alone distinguishes it from HTTP and TLS.
 pub(crate) const PREFACE: &[u8] = b"kv frames 1\n";
@@ -223,7 +226,7 @@ pub(super) struct InboundConnection<S> {
     stream: S,
     reader: FrameReader,
     state: Arc<ConnectionState>,
-    counted_bytes: usize,
+    partial: Permit,
     last_keepalive: Instant,
 }
 
@@ -240,8 +243,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
         Ok(Self {
             stream,
             reader: FrameReader::new(CALLEE, 0),
+            partial: state.charge(Resource::PartialBytes, 0),
             state,
-            counted_bytes: 0,
             last_keepalive: Instant::now(),
         })
     }
@@ -252,10 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
             let before = self.reader.buffer.len();
             let envelope = self.reader.take()?;
             self.state.count_complete(before - self.reader.buffer.len());
-            let held = self.reader.buffer.len();
-            if held != self.counted_bytes {
-                self.state.count_partial(std::mem::replace(&mut self.counted_bytes, held), held);
-            }
+            self.partial.set(self.reader.buffer.len());
 
             if envelope.is_some() {
                 // The handshake has arrived, so keepalives are allowed from now on.
@@ -278,12 +278,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
         self.last_keepalive = Instant::now();
         let written = timeout(CALLEE.tick, write(&mut self.stream, &mut Vec::new(), envelope)).await;
         written.unwrap_or_else(|_| Err(Status::unavailable("the peer is not reading")))
-    }
-}
-
-impl<S> Drop for InboundConnection<S> {
-    fn drop(&mut self) {
-        self.state.count_partial(self.counted_bytes, 0);
     }
 }
 

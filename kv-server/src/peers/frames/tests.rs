@@ -11,10 +11,7 @@ use tonic::Code;
 
 use super::*;
 use crate::{
-    net::limits::{
-        connection_state::ConnectionState,
-        memory::{PortMemory, UNREAD_BYTES_MAX},
-    },
+    net::admission::{ConnectionState, PortMemory, UNREAD_BYTES_MAX},
     telemetry::metrics::UnreadCounters,
 };
 
@@ -67,7 +64,7 @@ async fn envelopes_arrive_intact_and_in_order_however_the_bytes_are_split() {
             assert_eq!(receiving.next().await.unwrap(), None);
         };
         assert_eq!(tokio::join!(sending.send(stream::iter(sent.clone())), receive).0.unwrap(), None);
-        assert_eq!(receiving.state.partial_bytes(), 0);
+        assert_eq!(receiving.state.held(Resource::PartialBytes), 0);
     }
 }
 
@@ -116,9 +113,9 @@ async fn a_partial_frame_counts_as_memory_until_the_receiver_times_out() {
     let state = Arc::clone(&receiving.state);
     let began = Instant::now();
     assert_eq!(receiving.next().await.unwrap_err().code(), Code::Unavailable);
-    assert_eq!((began.elapsed().as_secs(), state.partial_bytes()), (20, 60_000));
+    assert_eq!((began.elapsed().as_secs(), state.held(Resource::PartialBytes)), (20, 60_000));
     drop(receiving);
-    assert_eq!(state.partial_bytes(), 0);
+    assert_eq!(state.held(Resource::PartialBytes), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -171,8 +171,8 @@ impl RefusalCounters {
         let unread =
             "Streams and connections closed because unread responses or incomplete requests took too much memory.";
         let refused = "New connections closed immediately because the port was at its connection limit, by port.";
-        let left = "Connections closed because they made no call in time, or had no open call when the port was full, \
-                    by port.";
+        let left = "Connections closed because they made no call or read no HTTP response in time, or had no open call \
+                    when the port was full, by port.";
         let slowed = "Pauses in reading connections that sent frames or bytes without making calls, by port.";
 
         Self {

@@ -21,11 +21,7 @@ use kv_proto::{
 
 pub(crate) use self::handle::Snapshot;
 pub(super) use self::route::SnapshotRoute;
-use super::{
-    Gateway,
-    reader::wait_for_revocation,
-    route::{bytes_to_wait_for, get_within_budget},
-};
+use super::{Gateway, reader::wait_for_revocation, route::get_within_budget};
 use crate::{
     access::{Admission, Caller},
     convert::{operation_from_wire, unexpected_answer},
@@ -85,14 +81,7 @@ async fn run(route: SnapshotRoute, caller: &Caller, request: SnapshotRequest) ->
                     .into_wire()
             };
 
-            let mut result = get(route.deadline).await;
-            if let Some(connection) = caller.connection()
-                && let Some(bytes) = bytes_to_wait_for(connection, &result, 0)
-            {
-                drop(result);
-                result = Box::pin(get_within_budget(connection, bytes, route.deadline, get)).await;
-            }
-            match result? {
+            match get_within_budget(caller.connection(), route.deadline, get).await? {
                 got @ Answered::Get(_) => Ok((id, got)),
                 _ => Err(unexpected_answer()),
             }

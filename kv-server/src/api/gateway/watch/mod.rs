@@ -16,7 +16,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::stream::BoxStream;
+use futures_util::{
+    StreamExt,
+    future::BoxFuture,
+    stream::{BoxStream, FuturesUnordered},
+};
 use kv_core::{
     error::{Error, ErrorKind},
     io::Answer,
@@ -67,9 +71,8 @@ struct OpenWatch {
     /// The watch updates that the client hasn't consumed yet. The memory that they use is tracked in `memory_charge`.
     updates: std::vec::IntoIter<(News, WatchToken)>,
     memory_charge: Option<BacklogCharge>,
-    /// The watch's long polls that must be resent, because there was no memory for their responses.
-    #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
-    polls_to_retry: Vec<Box<Poll>>,
+    /// The watch's polls that must be resent once there is memory for their responses.
+    polls_to_retry: FuturesUnordered<BoxFuture<'static, Box<Poll>>>,
     /// When the watch was requested. Cleared once the first response is recorded in the metrics.
     requested_at: Option<Instant>,
 }
@@ -149,7 +152,7 @@ impl WatchDriver {
             mailbox,
             updates,
             memory_charge: None,
-            polls_to_retry: Vec::new(),
+            polls_to_retry: FuturesUnordered::new(),
             requested_at: Some(Instant::now()),
         };
         Ok(reader::items(watch, revoked))
@@ -295,10 +298,11 @@ impl Source for OpenWatch {
                     let driver = &self.driver;
                     let user = self.reader.user;
                     driver.send_polls(user, &self.mailbox, watcher)?;
-                    for poll in std::mem::take(&mut self.polls_to_retry) {
-                        driver.send(user, poll.retry_delay(), poll);
+                    tokio::select! {
+                        biased;
+                        Some(poll) = self.polls_to_retry.next() => driver.send(user, Duration::ZERO, poll),
+                        () = self.mailbox.until_non_empty() => {}
                     }
-                    self.mailbox.until_non_empty().await;
                 }
             }
         }
@@ -332,7 +336,7 @@ impl OpenWatch {
                     self.updates = self.driver.handle_response(&self.mailbox, watcher, id, result)?.into_iter();
                     self.memory_charge = Some(kept);
                 }
-                Some(MailboxItem::Retry(poll)) => self.polls_to_retry.push(poll),
+                Some(MailboxItem::Retry(poll)) => self.polls_to_retry.push(Box::pin(poll.until_room())),
                 None => match watcher.progress() {
                     news if news.is_empty() => return Ok(None),
                     news => self.updates = news.into_iter(),

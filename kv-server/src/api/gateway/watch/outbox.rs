@@ -116,8 +116,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        net::replies::mailbox::{Backlog, Mailbox, WatchLimits},
-        telemetry::metrics::Metrics,
+        net::{
+            admission::{ConnectionState, PortMemory, UNREAD_BYTES_MAX},
+            replies::mailbox::{Backlog, Mailbox, WatchLimits},
+        },
+        telemetry::metrics::{Metrics, UnreadCounters},
     };
 
     /// A shard count large enough that each flow control window has its minimum size of four polls.
@@ -125,7 +128,9 @@ mod tests {
 
     fn mailboxes(count: usize) -> Vec<Arc<Mailbox>> {
         let watches = WatchLimits::new(1_000, &Metrics::new());
-        let open = |_| Mailbox::open(KeyRange::default(), false, Backlog::new(None), watches.slot(1).unwrap());
+        let connection =
+            ConnectionState::open(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered()), None);
+        let open = |_| Mailbox::open(KeyRange::default(), false, Backlog::new(&connection), watches.slot(1).unwrap());
         (0..count).map(open).collect()
     }
 

@@ -9,14 +9,17 @@
 //! finish together. Once the requests of all connections use more than half of the memory limit, credit is reduced. A
 //! new connection then gets little credit, and one that has sent complete messages gets more.
 //!
-//! *Not limited here*: the total memory that is held (see `memory.rs`), and frames without data (see `frames.rs`).
+//! *Not limited here*: the total memory that is held (see `admission`), and frames without data (see `frames.rs`).
 
 use std::time::Duration;
 
 use kv_proto::limits::PEER_MESSAGE_BYTES_MAX;
 use tokio::time::Instant;
 
-use crate::net::{http2::CONNECTION_WINDOW_BYTES, limits::connection_state::ConnectionState};
+use crate::net::{
+    admission::{ConnectionState, Resource},
+    http2::CONNECTION_WINDOW_BYTES,
+};
 
 /// Total read rate, in bytes per second, for all connections on a port that are throttled for sending too many bytes
 /// without completing messages. Reading at this rate uses less than a tenth of a core.
@@ -70,9 +73,9 @@ impl Traffic {
             connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSURE_DIVISOR;
         Self {
             complete_bytes: connection.complete_bytes(),
-            held_bytes: connection.partial_bytes() as u64,
+            held_bytes: connection.held(Resource::PartialBytes) as u64,
             is_under_pressure,
-            throttled: connection.port_memory().throttled() as u64,
+            throttled: connection.port_memory().held(Resource::Throttled) as u64,
         }
     }
 

@@ -28,7 +28,7 @@ use self::{
     bytes::{ByteLimiter, Traffic},
     frames::FrameLimiter,
 };
-use crate::net::limits::{connection_state::ConnectionState, memory::ThrottleGuard};
+use crate::net::admission::{ConnectionState, Permit, Resource};
 
 /// Number of RST_STREAM frames that are passed to the HTTP/2 library before reading from the connection pauses briefly.
 const RESETS_PER_BATCH: usize = 32;
@@ -48,7 +48,7 @@ pub(crate) struct RateLimiter {
     /// A guard that includes this connection in its port's count of throttled connections. It is set while the
     /// connection is throttled, either for sending too many bytes without completing a message or for flooding
     /// RST_STREAM frames.
-    throttled: Option<ThrottleGuard>,
+    throttled: Option<Permit>,
     /// Metric that counts the read pauses imposed on connections.
     slowed: IntCounter,
     /// Number of batches of RST_STREAM frames that were read since the socket last had no more data.
@@ -102,7 +102,7 @@ impl RateLimiter {
                     return Poll::Ready(());
                 }
             } else if self.throttled.is_none() {
-                self.throttled = Some(self.connection.port_memory().throttle());
+                self.throttled = Some(self.connection.charge(Resource::Throttled, 1));
                 continue;
             }
 
@@ -164,10 +164,9 @@ impl RateLimiter {
 
         let mut pause = RESET_BATCH_DELAY;
         if self.reset_batches > BURST_BATCHES_MAX {
-            let port = self.connection.port_memory();
-            self.throttled = Some(port.throttle());
+            self.throttled = Some(self.connection.charge(Resource::Throttled, 1));
             self.slowed.inc();
-            pause *= port.throttled() as u32;
+            pause *= self.connection.port_memory().held(Resource::Throttled) as u32;
         }
         self.pause = Some(Box::pin(sleep(pause)));
     }

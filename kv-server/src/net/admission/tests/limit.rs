@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     net::{
-        limits::{connection_state::ConnectionState, memory::PortMemory},
+        admission::{ConnectionState, Demand, PortMemory, memory::STALL_TIMEOUT},
         replies::response_stream::{ResponseSender, tests::fill},
     },
     telemetry::metrics::UnreadCounters,
@@ -61,6 +61,22 @@ fn the_connection_that_holds_the_most_is_aborted() {
     assert!(memory.bytes() < 6 * MIB);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_largest_stalled_connection_pays_although_a_reader_holds_more() {
+    let memory = memory(16);
+    let connections = [7, 5, 3].map(|mib| {
+        let connection = ConnectionState::open(&memory, None);
+        (connection.call(0).hold(Bytes::from(vec![7; mib * MIB])), connection)
+    });
+    tokio::time::advance(STALL_TIMEOUT).await;
+    connections[0].1.record_sent(1_000);
+    // The reply to a ping is no progress.
+    connections[1].1.record_sent(17);
+
+    let _newcomer = ConnectionState::open(&memory, None).call(0).hold(Bytes::from(vec![7; 2 * MIB]));
+    assert_eq!(connections.map(|(_, connection)| connection.is_aborted()), [false, true, false]);
+}
+
 #[test]
 fn readers_with_a_backlog_leave_memory_for_the_next_one() {
     let memory = memory(64);
@@ -68,7 +84,7 @@ fn readers_with_a_backlog_leave_memory_for_the_next_one() {
     let mut admitted = || {
         let connection = ConnectionState::open(&memory, None);
         let before = held.len();
-        while connection.admits_value(MIB) {
+        while connection.has_room(Demand::Value(MIB)) {
             held.push(connection.call(0).hold(Bytes::from(vec![0; MIB])));
         }
         held.len() - before
@@ -80,15 +96,15 @@ fn readers_with_a_backlog_leave_memory_for_the_next_one() {
 fn a_paused_stream_does_not_hold_up_the_gets_of_its_connection() {
     let connection = ConnectionState::open(&memory(16), None);
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 12 * MIB]));
-    assert!(connection.admits_value(MIB));
+    assert!(connection.has_room(Demand::Value(MIB)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reserved_memory_never_closes_a_connection() {
     let memory = memory(8);
     let connection = ConnectionState::open(&memory, None);
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 15 * MIB / 2]));
-    let _reservation = connection.reserve_value(MIB).await;
+    let _reservation = connection.admit(Demand::Value(MIB)).await.unwrap();
     assert!(!connection.is_aborted());
-    assert!(!ConnectionState::open(&memory, None).admits_value(MIB));
+    assert!(!ConnectionState::open(&memory, None).has_room(Demand::Value(MIB)));
 }

@@ -1,33 +1,29 @@
 //! Drives a scan across all shards. Each page request is routed like a get, or to the node that pins the shard's state
 //! for a snapshot.
-//!
-//! A scan fetches pages only while it holds a [turn](turns), so that the node doesn't fetch more data than its clients'
-//! memory budget allows.
-
-mod turns;
+//! [`ScanMemory`] decides when a scan may fetch pages.
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, future::select, stream::BoxStream};
+use futures_util::{
+    FutureExt, StreamExt, TryStreamExt,
+    future::select,
+    stream::{self, BoxStream},
+};
 use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind},
     io::{Consistency, Operation},
     range::KeyRange,
-    scan::{Found, Page, PageRequest, ScanMerger},
+    scan::{Found, Page, PageRequest, Scan, ScanMerger},
     types::UserId,
 };
-use kv_proto::{
-    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
-    v1,
-};
+use kv_proto::{limits::DEADLINE_DEFAULT, v1};
 use tokio::{
     sync::Notify,
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 
-use self::turns::{Turn, Turns};
 use super::{
     Gateway,
     reader::{self, RangeReader, Source},
@@ -38,7 +34,7 @@ use super::{
 use crate::{
     access::Caller,
     convert::{ScanConsistency, found_to_wire, page_request_to_wire, scan_from_wire},
-    net::limits::{connection_state::UnreadCharge, memory::no_memory_for_value, permit_queue::QueuePermit},
+    net::admission::{Demand, Permit, Resource, ScanMemory},
     shared::Shared,
     telemetry::{audit::PendingLine, metrics::Method},
 };
@@ -80,32 +76,33 @@ pub(super) struct ScanDriver {
     /// Forwards scan page requests to other nodes. It has its own streams, so that large pages don't delay the
     /// responses to ordinary calls.
     pub(super) pages: Forwarder,
-    turns: Turns,
 }
 
 struct OpenScan {
     scans: Arc<ScanDriver>,
     is_local_only: bool,
     reader: RangeReader,
+    /// The requested scan and its limit on entries, for starting over.
+    request: (Scan, Option<u64>),
     merge: ScanMerger,
     state: ScanSource,
     /// The task that [renews](renew) the scan's snapshot, if the scan reads one.
     renewal: JoinSet<Error>,
     /// Notifies the snapshot renewal task whenever the client requests another page.
     progress: Arc<Notify>,
-    /// Charges the memory of the entries buffered in `merge` to the client's connection. It counts towards the node's
-    /// limit on responses that clients haven't read yet.
-    unread: UnreadCharge,
+    memory: ScanMemory,
     audit_line: Option<PendingLine>,
-    /// The scan's time-limited permit to fetch pages. It is held between pages, while the connection sends them.
-    turn: Option<Turn>,
-    _snapshot_permit: Option<QueuePermit>,
+    _snapshot_slot: Option<Permit>,
 }
 
 impl ScanDriver {
     pub(super) fn new(shared: &Arc<Shared>) -> Arc<Self> {
-        let turns = Turns::new(shared.clients.memory.bytes_max());
-        Arc::new(Self { shared: Arc::clone(shared), pages: forwarder(shared), turns })
+        Arc::new(Self { shared: Arc::clone(shared), pages: forwarder(shared) })
+    }
+
+    fn merger(&self, scan: &Scan, limit: Option<u64>) -> Result<ScanMerger, Error> {
+        let ahead_bytes = self.shared.clients.memory.bytes_max() / READ_AHEAD_DIVISOR;
+        Ok(ScanMerger::new(scan.clone(), limit, self.shared.view.known_map()?.map()).with_prefetch_bytes(ahead_bytes))
     }
 }
 
@@ -119,17 +116,16 @@ pub(super) async fn open(
     let shared = &gateway.shared;
     let limit = request.limit;
     let (scan, consistency) = scan_from_wire(request)?;
-    let map = shared.view.known_map()?;
+    let merge = gateway.scans.merger(&scan, limit)?;
+    let connection = gateway.connection_of(&caller);
     let (reader, revoked, mut audit_line) =
         RangeReader::admit(shared, caller, Method::Scan.label(), scan.range.clone())?;
 
     let is_own = matches!(consistency, ScanConsistency::NewSnapshot);
-    // Queue for a permit, because a burst of scans would exceed the user's snapshot limit. If the queue stalls, the
-    // scan continues without a permit.
-    let snapshot_permit = match reader.caller.connection().filter(|_| is_own) {
-        Some(connection) => connection.snapshot_scans.acquire().await.inspect(QueuePermit::set_finite),
-        None => None,
-    };
+    // Wait for a slot, because a burst of scans would exceed the user's snapshot limit. If no slot is being released,
+    // the scan continues without one.
+    let snapshot_slot =
+        if is_own { connection.admit(Demand::Snapshot).await.ok().inspect(Permit::set_finite) } else { None };
     let state = ScanSource::open(gateway, reader.user, timeout, consistency, &scan.range).await;
     let state =
         state.inspect_err(|error| audit_line.take().into_iter().for_each(|audit_line| audit_line.end(Some(error))))?;
@@ -147,16 +143,15 @@ pub(super) async fn open(
         );
     }
 
-    let ahead_bytes = shared.clients.memory.bytes_max() / READ_AHEAD_DIVISOR;
     let scan = OpenScan {
         scans: Arc::clone(&gateway.scans),
         is_local_only: gateway.is_local_only,
-        merge: ScanMerger::new(scan, limit, map.map()).with_prefetch_bytes(ahead_bytes),
-        unread: UnreadCharge::new(reader.caller.connection(), 0),
+        request: (scan, limit),
+        merge,
+        memory: ScanMemory::new(&connection),
         renewal,
         progress,
-        turn: None,
-        _snapshot_permit: snapshot_permit,
+        _snapshot_slot: snapshot_slot,
         reader,
         state,
         audit_line,
@@ -207,11 +202,7 @@ impl Source for OpenScan {
             }
 
             let counted = scans.shared.metrics.requests.call(Method::Scan);
-            let round = async {
-                self.wait_for_turn().await?;
-                self.fetch_and_merge_page().await
-            };
-            let entries = counted.finish(round.await)?;
+            let entries = counted.finish(self.next_page().await)?;
             if !entries.is_empty() {
                 return Ok(Some(v1::ScanResponse { entries: found_to_wire(entries) }));
             }
@@ -227,60 +218,47 @@ impl Source for OpenScan {
 }
 
 impl OpenScan {
-    /// Waits until the scan holds a turn, which is a time-limited permit to fetch pages.
-    ///
-    /// Before its first turn, a scan also waits for the connection's unsent responses to drain. It doesn't wait for
-    /// that again, because a running scan holds memory that it can only free by making progress.
-    async fn wait_for_turn(&mut self) -> Result<(), Error> {
-        let connection = self.reader.caller.connection();
-        let _admitted = match (&self.turn, connection) {
-            (Some(turn), _) if !turn.is_expired() => return Ok(()),
-            (None, Some(connection)) => {
-                Some(timeout(DEADLINE_MAX, connection.admit_scan()).await.map_err(|_| no_memory_for_value())?)
-            }
-            _ => None,
-        };
-
-        let place = connection.map(|connection| Arc::clone(&connection.scan_slot));
-        self.turn = Some(self.scans.turns.next(place.unwrap_or_default()).await);
-        Ok(())
-    }
-
-    /// Fetches pages from the shards whose buffered entries are running low, and merges them into the next result page,
-    /// which may be empty.
-    async fn fetch_and_merge_page(&mut self) -> Result<Vec<Found>, Error> {
-        let mut requests = self.merge.requests().into_iter();
-        let mut pages = JoinSet::new();
-        loop {
-            // Spawn tasks, so that fetched pages are accounted for even if the stream stops being polled mid-round.
-            for request in requests.by_ref().take(CONCURRENT_SHARDS_MAX - pages.len()) {
-                let page = fetch_page(
-                    Arc::clone(&self.scans),
-                    self.is_local_only,
-                    self.reader.user,
-                    request,
-                    self.state.clone(),
-                );
-                let mut unread = UnreadCharge::new(self.reader.caller.connection(), 0);
-                pages.spawn(async move {
-                    let page = page.await?;
-                    unread.set(memory_bytes(&page.entries));
-                    Ok::<_, Error>((page, unread))
-                });
-            }
-
-            let Some(ended) = pages.join_next().await else { break };
-            let (page, unread) =
-                ended.map_err(|_| Error::not_applied(ErrorKind::Internal, "a page of the scan was lost"))??;
-            drop(unread);
-            self.unread.set(self.unread.bytes() + memory_bytes(&page.entries));
-            self.merge.handle_page(page)?;
-        }
-
+    /// Returns the next result page, which may be empty.
+    async fn next_page(&mut self) -> Result<Vec<Found>, Error> {
+        self.fetch_pages().await?;
         let entries = self.merge.next_page();
-        self.unread.set(self.unread.bytes().saturating_sub(memory_bytes(&entries)));
+        if let Err(demand) = self.memory.take_page(memory_bytes(&entries), self.merge.is_done()) {
+            drop(entries);
+            self.merge = self.scans.merger(&self.request.0, self.request.1)?;
+            self.memory.wait_to_restart(demand).await?;
+            return Ok(Vec::new());
+        }
         self.reader.authorize_and_charge(entries.iter().map(Found::bytes).sum())?;
         Ok(entries)
+    }
+
+    /// Fetches pages from the shards whose buffered entries are running low, and passes them to the merger.
+    async fn fetch_pages(&mut self) -> Result<(), Error> {
+        let fetches = self.merge.requests().into_iter().map(|request| {
+            let scans = Arc::clone(&self.scans);
+            let page = fetch_page(scans, self.is_local_only, self.reader.user, request, self.state.clone());
+            let mut charge = self.memory.connection().charge(Resource::BufferedScans, 0);
+            async move {
+                let page = page.await?;
+                charge.set(memory_bytes(&page.entries));
+                Ok::<_, Error>((page, charge))
+            }
+            .boxed()
+        });
+        let round =
+            stream::iter(Vec::from_iter(fetches)).buffer_unordered(CONCURRENT_SHARDS_MAX).try_collect::<Vec<_>>();
+
+        // In a task, the round finishes and releases its reservation even if the stream stops being polled.
+        let mut task = JoinSet::new();
+        task.spawn(self.memory.fetch(round));
+        let pages = task.join_next().await.and_then(Result::ok);
+        for (page, charge) in
+            pages.ok_or_else(|| Error::not_applied(ErrorKind::Internal, "a page of the scan was lost"))??
+        {
+            self.memory.buffer(charge);
+            self.merge.handle_page(page)?;
+        }
+        Ok(())
     }
 }
 

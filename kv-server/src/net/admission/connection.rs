@@ -1,0 +1,234 @@
+//! The state of an accepted connection: what it holds, whether it is in use or stalled, and whether it is closing.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_util::task::AtomicWaker;
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    PortMemory, Resource, StreamQueue,
+    ledger::{Ledger, UNSENT},
+};
+use crate::{net::tls::Credentials, support::locks::lock};
+
+/// Writes of up to this many bytes don't show that a client is reading its responses. They may be replies to pings.
+const CONTROL_WRITE_BYTES_MAX: usize = 64;
+
+/// The state of one accepted connection, shared by its socket, its calls and its port. Times are on the port's clock.
+pub(crate) struct ConnectionState {
+    pub(super) port: Arc<PortMemory>,
+    pub(super) ledger: Ledger,
+    pub(super) activity: Activity,
+    from: Option<SocketAddr>,
+    credentials: OnceLock<Credentials>,
+    /// The response queues of the connection's batch streams, one per stream.
+    queues: Mutex<Vec<Weak<dyn StreamQueue>>>,
+    /// Whether the remote end has sent HTTP/2 frames, and so understands a GOAWAY.
+    speaks_http2: AtomicBool,
+    /// The permits that this connection holds against the port's limits on connections.
+    permits: Mutex<Vec<OwnedSemaphorePermit>>,
+    closing: CancellationToken,
+    is_aborted: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// What a connection has done so far, and when it last did so.
+#[derive(Default)]
+pub(super) struct Activity {
+    pub(super) calls_begun: AtomicU64,
+    pub(super) calls_finished: AtomicU64,
+    /// When the last call finished, or else when the connection was opened.
+    pub(super) last_call: AtomicU64,
+    /// When the client last accepted response bytes, or when it was last given some while it had none to read.
+    last_read: AtomicU64,
+    /// When a streaming call, or a scan with its own snapshot, last got or released its slot without delay.
+    stream_progress: AtomicU64,
+    snapshot_progress: AtomicU64,
+    /// Total size of all messages that were received completely, in bytes.
+    complete_bytes: AtomicU64,
+}
+
+impl ConnectionState {
+    /// Creates the state for a new connection, and registers it with its port's memory accounting.
+    pub(crate) fn open(port: &Arc<PortMemory>, from: Option<SocketAddr>) -> Arc<Self> {
+        let connection = Arc::new(Self {
+            port: Arc::clone(port),
+            ledger: Ledger::default(),
+            activity: Activity { last_call: port.now().into(), ..Activity::default() },
+            from,
+            credentials: OnceLock::new(),
+            queues: Mutex::default(),
+            speaks_http2: AtomicBool::new(false),
+            permits: Mutex::default(),
+            closing: CancellationToken::new(),
+            is_aborted: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+        });
+        port.add(&connection);
+        connection
+    }
+
+    /// Returns the memory accounting of the connection's port.
+    pub(crate) fn port_memory(&self) -> &Arc<PortMemory> {
+        &self.port
+    }
+
+    /// Returns the connection's remote address, if known.
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        self.from
+    }
+
+    /// Returns the credentials that the remote end presented, or `None` before the handshake.
+    pub(crate) fn credentials(&self) -> Option<&Credentials> {
+        self.credentials.get()
+    }
+
+    /// Stores the credentials established by the handshake. Later calls have no effect.
+    pub(crate) fn set_credentials(&self, credentials: Credentials) {
+        self.credentials.get_or_init(|| credentials);
+    }
+
+    /// Returns how much of `resource` the connection holds.
+    pub(crate) fn held(&self, resource: Resource) -> usize {
+        self.ledger.get(resource)
+    }
+
+    /// Returns the size of the responses that are waiting for the client to read them, in bytes.
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.ledger.sum(UNSENT)
+    }
+
+    /// Returns whether any call was ever made on this connection.
+    pub(crate) fn has_called(&self) -> bool {
+        self.activity.calls_begun.load(Ordering::Relaxed) > 0
+    }
+
+    pub(super) fn open_calls(&self) -> usize {
+        let finished = self.activity.calls_finished.load(Ordering::Relaxed);
+        self.activity.calls_begun.load(Ordering::Relaxed).saturating_sub(finished) as usize
+    }
+
+    /// Returns whether the connection has neither open calls nor unsent responses.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.open_calls() == 0 && self.unsent_bytes() == 0
+    }
+
+    /// Returns when the connection last finished a call or sent a response, or else when it was opened.
+    pub(crate) fn idle_since(&self) -> Instant {
+        let Activity { last_call, last_read, .. } = &self.activity;
+        self.port.instant_of(last_call.load(Ordering::Relaxed).max(last_read.load(Ordering::Relaxed)))
+    }
+
+    /// Records that the socket has accepted `bytes` bytes.
+    pub(crate) fn record_sent(&self, bytes: usize) {
+        if bytes > CONTROL_WRITE_BYTES_MAX && self.unsent_bytes() > 0 {
+            self.restart_stall_timer();
+        }
+    }
+
+    pub(super) fn restart_stall_timer(&self) {
+        self.activity.last_read.store(self.port.now(), Ordering::Relaxed);
+    }
+
+    /// Returns how long the connection has had unsent responses without accepting any bytes.
+    pub(crate) fn stalled_for(&self) -> Duration {
+        if self.unsent_bytes() == 0 {
+            return Duration::ZERO;
+        }
+        self.port.time_since(self.activity.last_read.load(Ordering::Relaxed))
+    }
+
+    /// Returns when the calls that wait for a slot of `resource` last made progress, if such slots may be held
+    /// indefinitely.
+    pub(super) fn last_progress(&self, resource: Resource) -> Option<&AtomicU64> {
+        match resource {
+            Resource::Streams | Resource::ExtraStreams | Resource::ExtraWatches => Some(&self.activity.stream_progress),
+            Resource::Snapshots => Some(&self.activity.snapshot_progress),
+            Resource::TopicReaders => Some(&self.port.topic_reader_progress),
+            _ => None,
+        }
+    }
+
+    /// Returns the total size of all messages that were received completely on this connection.
+    pub(crate) fn complete_bytes(&self) -> u64 {
+        self.activity.complete_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Adds `bytes` to the connection's total of completely received message bytes.
+    pub(crate) fn count_complete(&self, bytes: usize) {
+        self.activity.complete_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Registers the response queue of a batch stream on this connection.
+    pub(crate) fn add_stream(&self, queue: Weak<dyn StreamQueue>) {
+        let mut queues = lock(&self.queues);
+        queues.retain(|queue| queue.strong_count() > 0);
+        queues.push(queue);
+    }
+
+    /// Returns the response queues of the connection's batch streams.
+    pub(crate) fn streams(&self) -> Vec<Arc<dyn StreamQueue>> {
+        lock(&self.queues).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Records that HTTP/2 frames were received on this connection.
+    pub(crate) fn set_speaks_http2(&self) {
+        self.speaks_http2.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the remote end uses HTTP/2, and so understands a GOAWAY.
+    pub(crate) fn speaks_http2(&self) -> bool {
+        self.speaks_http2.load(Ordering::Relaxed)
+    }
+
+    /// Replaces all permits held by the connection with `permit`, releasing the old ones.
+    pub(crate) fn set_permit(&self, permit: Option<OwnedSemaphorePermit>) {
+        *lock(&self.permits) = permit.into_iter().collect();
+    }
+
+    /// Adds a permit that is held until the connection closes.
+    pub(crate) fn add_permit(&self, permit: OwnedSemaphorePermit) {
+        lock(&self.permits).push(permit);
+    }
+
+    /// Starts a graceful shutdown of the connection. It accepts no new calls, and open calls get some time to finish.
+    pub(crate) fn close(&self) {
+        self.closing.cancel();
+    }
+
+    /// Waits until a graceful shutdown of the connection starts.
+    pub(crate) async fn until_closing(&self) {
+        self.closing.cancelled().await;
+    }
+
+    /// Returns whether the connection is shutting down or was aborted.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_aborted() || self.closing.is_cancelled()
+    }
+
+    /// Returns `Ready` if the connection was aborted, and otherwise registers the task to be woken when it is.
+    pub(crate) fn poll_aborted(&self, context: &Context<'_>) -> Poll<()> {
+        self.waker.register(context.waker());
+        if self.is_aborted.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Returns whether the connection was aborted.
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.is_aborted.load(Ordering::Acquire)
+    }
+
+    /// Aborts the connection, which makes its pending reads and writes fail.
+    pub(crate) fn abort(&self) {
+        self.is_aborted.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+}

@@ -1,0 +1,253 @@
+//! The limits on slots and memory, and the decision on each kind of demand.
+//!
+//! A demand for memory must pass two checks. Its connection must be within its *share*, which keeps any one client from
+//! taking the node beyond three quarters of the limit. And the node must have [room](PortMemory::has_room), which keeps
+//! all clients together below the limit.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use kv_core::{
+    error::{Error, RETRY_IMMEDIATELY_MS, RETRY_LATER_MS, RETRY_MUCH_LATER_MS},
+    scan::PAGE_BYTES_MAX,
+};
+
+use super::{
+    ConnectionState, Demand, PortMemory, Resource,
+    Resource::*,
+    ledger::{BUFFERED, Ledger, UNSENT},
+    memory::STALL_TIMEOUT,
+    waiters::RECHECK_INTERVAL,
+};
+use crate::net::http2::{CALLS_MIN, streaming_calls_max};
+
+/// Responses smaller than this never wait for memory, since the call itself already uses about as much.
+pub(crate) const SMALL_VALUE_BYTES: usize = 4 * 1024;
+/// A connection has a backlog once this many bytes of its unary responses are unsent.
+pub(super) const BACKLOG_BYTES: usize = 64 * 1024;
+/// Memory that a scan fetches in one round, and that it holds while it is paused: a page, and entries for the next one.
+pub(super) const SCAN_BYTES: usize = 2 * PAGE_BYTES_MAX;
+/// Memory for scans, and again for feeds, that is always within a connection's share. It allows scans within scans.
+const STREAM_SHARE_BYTES_MIN: usize = 2 * SCAN_BYTES;
+
+/// Maximum number of streaming calls per port, not counting the first [`CALLS_MIN`] of each connection. Each call has
+/// about 10 KiB of buffers that the memory limit doesn't account for. Watches have smaller buffers and are exempt.
+const EXTRA_STREAMS_MAX: usize = 2_048;
+/// Maximum number of streaming calls per port that may wait for a slot. Additional calls are rejected immediately.
+const WAITING_STREAMS_MAX: usize = 4_096;
+/// Maximum number of concurrent scans per connection that open their own snapshot: half of a user's snapshot limit.
+const SNAPSHOT_SCANS_MAX: usize = 128;
+/// Maximum number of concurrent subscriptions and claims per port.
+const TOPIC_READERS_MAX: usize = 1_024;
+/// Maximum number of rejected calls per port whose bodies are being drained. Additional ones are reset immediately.
+const DISCARDS_MAX: usize = 4_096;
+/// Calls stop waiting for a slot that may be held indefinitely once none was released for this long. A waiting call
+/// occupies an HTTP/2 stream, so calls that queue behind paused scans or watches would leave no streams for writes.
+pub(super) const QUEUE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+const STREAMS: &[Resource] = &[Streams, ExtraStreams, ExtraWatches];
+
+/// Returns the overload error for a read that is rejected because there is no memory for its response.
+pub(crate) fn no_memory_for_value() -> Error {
+    Error::overloaded(
+        "too many large values are waiting to be sent; read faster, or ask for fewer at once",
+        RETRY_IMMEDIATELY_MS,
+    )
+}
+
+/// Returns the overload error for a request that is rejected because there is no memory for its message or body.
+pub(crate) fn no_memory_for_request() -> Error {
+    Error::overloaded(
+        "in-flight requests have used up the memory for clients; retry, with fewer at a time",
+        RETRY_LATER_MS,
+    )
+}
+
+/// How long a demand keeps its memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tenure {
+    /// Until one response is sent.
+    Response,
+    /// For one round of a running scan, which can only free its buffers by making progress.
+    Round,
+    /// For a buffer that may need further admissions before it is freed.
+    Buffer,
+}
+
+impl ConnectionState {
+    /// Returns the resource and the amount with which `demand` is admitted, or `None` if it must wait.
+    pub(super) fn grant(&self, demand: Demand) -> Option<(Resource, usize)> {
+        let (own, port) = (&self.ledger, &self.port);
+        let limit = port.bytes_max();
+        let slot = |ledger: &Ledger, resource, max| (ledger.get(resource) < max).then_some((resource, 1));
+        let admits_stream = |bytes, held, headroom| {
+            let is_within_share = held < STREAM_SHARE_BYTES_MIN || port.is_below_shares(headroom);
+            bytes < SMALL_VALUE_BYTES || (is_within_share && port.has_room(bytes, Tenure::Buffer))
+        };
+
+        match demand {
+            Demand::Stream { .. } if self.is_at_stream_limit(demand) => None,
+            Demand::Stream { is_watch, .. } => slot(own, Streams, CALLS_MIN)
+                .or(is_watch.then_some((ExtraWatches, 1)))
+                .or(slot(&port.ledger, ExtraStreams, EXTRA_STREAMS_MAX)),
+            Demand::Read => slot(own, Reads, CALLS_MIN),
+            Demand::Write => slot(own, Writes, CALLS_MIN),
+            Demand::Snapshot => slot(own, Snapshots, SNAPSHOT_SCANS_MAX),
+            Demand::TopicReader => slot(&port.ledger, TopicReaders, TOPIC_READERS_MAX),
+            Demand::LongPoll { slots } => slot(&port.ledger, LongPolls, slots),
+            Demand::Discard => slot(&port.ledger, Discards, DISCARDS_MAX),
+
+            // Bodies that have hardly begun must not block others, so they only reserve memory once requests are using
+            // a third of the limit. Reservations then guarantee that some bodies complete.
+            Demand::Body(_) if port.request_bytes() < limit / 3 => Some((ReservedBodies, 0)),
+            Demand::Body(bytes) => {
+                (port.ledger.get(ReservedBodies) + bytes <= limit / 3).then_some((ReservedBodies, bytes))
+            }
+            Demand::Value(bytes) => {
+                port.admits_value(bytes, own.sum(&[UnsentReplies, ReservedValues])).then_some((ReservedValues, bytes))
+            }
+            Demand::Feed(bytes) => {
+                let held = own.sum(&[UnsentFeeds, BufferedFeeds, ReservedFeeds]);
+                admits_stream(bytes, held, bytes).then_some((ReservedFeeds, bytes))
+            }
+            // Large scans stop an eighth earlier than feeds, so that they leave room for the connection's other
+            // streams.
+            Demand::Scan(bytes) => {
+                let held = own.sum(&[UnsentScans, BufferedScans, ReservedScans]);
+                let headroom = if bytes < BACKLOG_BYTES { bytes } else { held.min(limit / 8) };
+                admits_stream(bytes, held, headroom).then_some((ReservedScans, bytes))
+            }
+            Demand::Fetch => (port.ledger.get(ReservedFetches) < limit / 2 && port.has_room(SCAN_BYTES, Tenure::Round))
+                .then_some((ReservedFetches, SCAN_BYTES)),
+        }
+    }
+
+    /// Checks whether `demand` is for a streaming call beyond the connection's limit. A proxy is exempt: it opens
+    /// another connection when this one runs out of streams, so a rejection would only hurt its clients.
+    fn is_at_stream_limit(&self, demand: Demand) -> bool {
+        matches!(demand, Demand::Stream { is_proxied: false, .. })
+            && self.ledger.sum(STREAMS) >= streaming_calls_max(self.port.bytes_max())
+    }
+
+    /// Returns the resource that counts `demand` while it waits, or an error if too many calls are waiting already.
+    pub(super) fn waiting_place(&self, demand: Demand) -> Result<Resource, Error> {
+        match demand {
+            Demand::Stream { .. } if self.port.ledger.get(WaitingStreams) >= WAITING_STREAMS_MAX => {
+                Err(no_memory_for_request())
+            }
+            Demand::Stream { .. } => Ok(WaitingStreams),
+            _ => Ok(Waiters),
+        }
+    }
+
+    /// Fails if `demand` is for a slot that isn't worth waiting for, because none has been released for too long.
+    pub(super) fn check_progress(&self, demand: Demand) -> Result<(), Error> {
+        let resource = match demand {
+            Demand::Stream { .. } => Streams,
+            Demand::Snapshot => Snapshots,
+            Demand::TopicReader => TopicReaders,
+            _ => return Ok(()),
+        };
+        let last = self.last_progress(resource).map_or(0, |last| last.load(Ordering::Relaxed));
+        if self.port.time_since(last) < QUEUE_STALL_TIMEOUT { Ok(()) } else { Err(self.no_slot(demand)) }
+    }
+
+    /// Returns the overload error for a call that gives up waiting for a slot.
+    pub(super) fn no_slot(&self, demand: Demand) -> Error {
+        let message = if matches!(demand, Demand::TopicReader) {
+            format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; try another node")
+        } else if self.is_at_stream_limit(demand) {
+            format!(
+                "the connection is at its limit of {} watches, scans, subscriptions and claims; open another channel, \
+                 or put several watches on one stream",
+                streaming_calls_max(self.port.bytes_max())
+            )
+        } else {
+            return no_memory_for_request();
+        };
+        Error::overloaded(message, RETRY_MUCH_LATER_MS)
+    }
+
+    /// Checks whether a new call must be rejected, because requests have filled the port's memory and the connection
+    /// already has its guaranteed number of such calls.
+    pub(crate) fn rejects_call(&self, is_streaming: bool) -> bool {
+        let streams = self.ledger.sum(STREAMS) + self.ledger.get(WaitingStreams);
+        let open = if is_streaming { streams } else { self.open_calls().saturating_sub(streams) };
+        open >= CALLS_MIN && self.rejects_waiting_request(0)
+    }
+
+    /// Checks whether a call that is waiting for a slot must be rejected, because there is no memory for `bytes` more
+    /// of its request.
+    ///
+    /// A small request is only rejected if other requests use much of the memory. Reads wait for memory for their
+    /// responses, so a burst of reads must not cause the connection's next calls to be rejected.
+    pub(crate) fn rejects_waiting_request(&self, bytes: usize) -> bool {
+        let port = &self.port;
+        port.ledger.used() + bytes > port.bytes_max() / 4 * 3
+            && (bytes >= SMALL_VALUE_BYTES || port.request_bytes() + bytes > port.bytes_max() / 4)
+    }
+
+    /// Checks whether a call must be rejected after `received` bytes of its message, because the port is low on memory
+    /// and the connection's other incomplete messages use much of it. Some of them therefore always complete.
+    pub(crate) fn rejects_upload(&self, received: usize) -> bool {
+        let limit = self.port.bytes_max();
+        self.port.ledger.used() > limit / 4 * 3 && self.ledger.get(PartialBytes).saturating_sub(received) > limit / 32
+    }
+}
+
+impl PortMemory {
+    /// Checks whether a get may send a value of `bytes` bytes to a client with `unsent_bytes` of unsent responses. A
+    /// client with a backlog may only use as much memory as it leaves free for the next client.
+    pub(crate) fn admits_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
+        if bytes < SMALL_VALUE_BYTES || unsent_bytes + bytes < BACKLOG_BYTES {
+            return true;
+        }
+        if unsent_bytes < BACKLOG_BYTES {
+            self.has_room(bytes, Tenure::Response)
+        } else {
+            self.is_below_shares(unsent_bytes + bytes)
+        }
+    }
+
+    /// Checks whether a batch stream may send a scan page of `bytes` bytes, with `unsent_bytes` of unsent responses.
+    /// Its client asks all shards at once, so it gets one page at a time while half of the limit is in use.
+    pub(crate) fn admits_page(&self, bytes: usize, unsent_bytes: usize) -> bool {
+        let is_within_share = unsent_bytes < PAGE_BYTES_MAX / 2 || self.bytes() + bytes <= self.bytes_max() / 2;
+        bytes < BACKLOG_BYTES || (is_within_share && self.has_room(bytes, Tenure::Response))
+    }
+
+    /// Checks whether `bytes` more would stay within the memory that clients with a backlog may use.
+    fn is_below_shares(&self, bytes: usize) -> bool {
+        self.ledger.committed() + bytes <= self.bytes_max() / 4 * 3
+    }
+
+    /// Checks whether the node has room for `bytes` more. The last eighth of the limit is kept for what can't wait, and
+    /// running scans may use half of that.
+    ///
+    /// Stalled connections may never free their memory, so two kinds of overdraft keep the others going. An overdraft
+    /// may exceed the limit, but only by as much as stalled connections hold, and one of those is then closed.
+    fn has_room(&self, bytes: usize, tenure: Tenure) -> bool {
+        let limit = self.bytes_max();
+        let watermark = limit - if tenure == Tenure::Round { limit / 16 } else { limit / 8 };
+        let needed = self.ledger.committed() + bytes;
+        if needed <= watermark {
+            return true;
+        }
+
+        // Clients that read always have an eighth of the limit to take turns in. Only a new buffer waits for buffers.
+        let mut census = self.census();
+        let busy = |resources: &[Resource]| self.ledger.sum(resources).saturating_sub(census.stalled.sum(resources));
+        let buffers = if tenure == Tenure::Buffer { busy(BUFFERED) + busy(&[ReservedScans, ReservedFeeds]) } else { 0 };
+        let reading = busy(UNSENT) + self.ledger.sum(&[ReservedValues, ReservedFetches]);
+        let is_quiet = reading + buffers + bytes.min(limit / 16) <= limit / 8;
+
+        // Slow readers may occupy that eighth for long. So admit an occasional demand that only the stalled keep out.
+        let interval = if needed <= limit { RECHECK_INTERVAL } else { STALL_TIMEOUT };
+        let is_due = needed.saturating_sub(census.stalled.committed()) <= watermark
+            && self.time_since(census.last_overdraft) >= interval;
+
+        if is_quiet || is_due {
+            census.last_overdraft = self.now();
+        }
+        is_quiet || is_due
+    }
+}
