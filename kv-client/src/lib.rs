@@ -128,7 +128,6 @@ pub use api::blocking;
 #[cfg(feature = "json")]
 pub use api::json;
 pub use api::{
-    backend::DEADLINE_DEFAULT,
     builder::{ClientBuilder, ENDPOINTS_MAX},
     client::Client,
     near_cache::NearCacheStatistics,
@@ -166,8 +165,8 @@ pub use model::{
     keys::{KeyOrKeys, Keys},
     partition::Partition,
     types::{
-        Consistency, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision, Secret, ShardId,
-        Token,
+        Consistency, DEADLINE_DEFAULT, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision,
+        Secret, ShardId, Token,
     },
     value::IntoValue,
     watch_token::WatchToken,

@@ -33,8 +33,8 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 
 pub use crate::model::poison::lock;
 use crate::{
-    api::{backend::TIMEOUT_MAX, client::Client},
-    model::types::{KeyEntry, Revision},
+    api::client::Client,
+    model::types::{KeyEntry, Revision, TIMEOUT_MAX},
     net::{cluster::Cluster, convert},
 };
 

@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::future::{BoxFuture, Either};
 use kv_core::{error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, watch::WatchToken};
-use kv_proto::{limits, v1};
+use kv_proto::v1;
 use tokio::{
     runtime::{self, Handle},
     time::{Instant, timeout_at},
@@ -29,7 +29,7 @@ use crate::{
         operation::{Answer, Feed, Operation, Subscription},
         poison::lock,
         snapshot::{View, check_read},
-        types::{Consistency, Durability},
+        types::{Consistency, DEADLINE_DEFAULT, Durability, TIMEOUT_MAX},
     },
     net::{
         call::trace::{span, traced},
@@ -40,12 +40,6 @@ use crate::{
         watch::{connections::Connections, follower::follow},
     },
 };
-
-/// The default deadline for calls that don't set their own.
-pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
-
-/// Maximum timeout of a call. Longer deadlines are capped at this value.
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A client's configuration: its connection settings, its client-side caches, and the defaults for its operations.
 #[derive(Clone, Debug)]

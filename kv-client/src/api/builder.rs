@@ -8,14 +8,14 @@ use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    backend::{Backend, ConnectedCluster, DEADLINE_DEFAULT, Settings, TIMEOUT_MAX},
+    backend::{Backend, ConnectedCluster, Settings},
     client::Client,
     near_cache,
 };
 use crate::{
     model::{
         error::{Error, ErrorKind, Result},
-        types::{Consistency, Durability, Secret},
+        types::{Consistency, DEADLINE_DEFAULT, Durability, Secret, TIMEOUT_MAX},
     },
     net::{
         dial::{dialer::Dialer, tls::Tls},

@@ -4,8 +4,15 @@ use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use kv_core::scan::Found;
+use kv_proto::limits;
 
 pub use kv_core::types::{NodeId, Revision, ShardId, Token};
+
+/// The default deadline for calls that don't set their own.
+pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
+
+/// Maximum timeout of a call. Longer deadlines are capped at this value.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A key's value and revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     admin::{handle::Admin, status::fetch_cluster_detail},
-    api::{backend::TIMEOUT_MAX, operations::Call},
-    model::error::Result,
+    api::operations::Call,
+    model::{error::Result, types::TIMEOUT_MAX},
 };
 
 /// Interval at which the cluster is polled while waiting for an admin operation.

@@ -21,10 +21,9 @@ use super::{
     status::{fetch_cluster_detail, report::ClusterStatus},
 };
 use crate::{
-    api::backend::TIMEOUT_MAX,
     model::{
         error::{Error, ErrorKind, Outcome, Result},
-        types::Secret,
+        types::{Secret, TIMEOUT_MAX},
     },
     net::convert,
 };

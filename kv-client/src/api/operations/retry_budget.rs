@@ -45,7 +45,7 @@ pub(crate) struct RetryBudget {
 impl RetryBudget {
     /// Creates the budget for a call that starts now and must finish within `total`.
     pub(crate) fn within(total: Duration) -> Self {
-        let total = total.min(crate::api::backend::TIMEOUT_MAX);
+        let total = total.min(crate::model::types::TIMEOUT_MAX);
         Self { deadline: Instant::now() + total, total, fastest_write: None, slowest_write: Duration::ZERO }
     }
 

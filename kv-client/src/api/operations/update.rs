@@ -17,7 +17,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
-    contention::{Contender, Delay},
+    contention::Contender,
     get::Get,
     write::{Change, Delete, Put},
 };
@@ -28,9 +28,6 @@ use crate::{
         types::{Consistency, Durability, Entry, Receipt, Revision},
     },
 };
-
-/// Number of conflicts that an update retries without a backoff, as long as no other call of its client wants the key.
-const IMMEDIATE_RETRIES: u32 = 2;
 
 /// The action that an update's closure returns for the key. Any value accepted by [`Client::put`](crate::Client::put)
 /// converts into `Next::Put`.
@@ -107,7 +104,6 @@ impl<'a, E: From<Error>> Update<'a, E> {
         let Self { backend, key, mut decide, deadline, expiry } = self;
         let mut contender = Contender::new(backend.key_queues(), deadline.unwrap_or(backend.deadline()), "the key");
         let keys = slice::from_ref(&key);
-        let mut conflicts = 0;
         let mut entry_from_conflict = None;
 
         loop {
@@ -134,29 +130,15 @@ impl<'a, E: From<Error>> Update<'a, E> {
                 continue;
             }
 
-            // After one conflict another is likely. Ask for the entry that causes it, which saves an immediate retry
-            // its read. Without contention, the old value would only waste bandwidth.
-            let returns_previous = (1..IMMEDIATE_RETRIES).contains(&conflicts);
+            let returns_previous = contender.wants_conflicting_entry();
             let began = Instant::now();
             let deadline = contender.budget.time_left();
-            let conflict = match write(&backend, &key, value, expiry, revision, returns_previous, deadline).await {
-                Ok(entry) => {
-                    contender.after_write();
-                    return Ok(entry);
-                }
-                Err(error) if error.kind() == ErrorKind::Conflict => error,
-                Err(error) => return Err(error.into()),
+            let written = write(&backend, &key, value, expiry, revision, returns_previous, deadline).await;
+            contender.after_write(began, written.is_ok());
+            entry_from_conflict = match written {
+                Err(error) if error.kind() == ErrorKind::Conflict => contender.retry_update(keys, error).await?,
+                written => return Ok(written?),
             };
-            contender.budget.record_write(began);
-            conflicts += 1;
-
-            // After any delay the conflict's entry would be out of date, so only an immediate retry uses it.
-            let mut delay = contender.after_conflict(keys, None);
-            if conflicts <= IMMEDIATE_RETRIES && contender.is_alone() {
-                delay = Delay::Backoff(Duration::ZERO);
-                entry_from_conflict = conflict.into_current_entry();
-            }
-            contender.wait(delay).await?;
         }
     }
 }

@@ -24,13 +24,19 @@ use tokio::time::{Instant, sleep};
 
 use self::queues::{KeyQueues, Speed, Ticket};
 use super::retry_budget::{ABORT_BACKOFF_MAX, CONFLICT_BACKOFF_MAX, QUEUE_BACKOFF_MAX, RetryBudget};
-use crate::{
-    api::backend::DEADLINE_DEFAULT,
-    model::error::{Error, ErrorKind, Result},
+use crate::model::{
+    error::{Error, ErrorKind, Result},
+    types::{DEADLINE_DEFAULT, Entry},
 };
 
 /// Minimum time for which a queue must be idle before a waiting call treats the calls ahead as stalled.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+
+/// Number of conflicts that an update retries without a backoff, as long as no other call of its client wants the key.
+const IMMEDIATE_RETRIES: u32 = 2;
+
+/// A closure counts as slow if it takes longer than this many commits.
+const SLOW_CLOSURE_COMMITS: u32 = 4;
 
 tokio::task_local! {
     /// Set while the closure of a transaction runs.
@@ -62,6 +68,8 @@ pub(crate) struct Contender<'a> {
     /// Set when the first attempt is ready to write.
     speed: Option<Speed>,
     attempt_began: Instant,
+    /// How long the latest attempt took to read its keys and run its closure.
+    closure_time: Duration,
     conflicts: u32,
     aborts: u32,
     /// Names the call's keys in error messages.
@@ -77,6 +85,7 @@ impl<'a> Contender<'a> {
             ticket: None,
             speed: None,
             attempt_began: Instant::now(),
+            closure_time: Duration::ZERO,
             conflicts: 0,
             aborts: 0,
             subject,
@@ -90,7 +99,8 @@ impl<'a> Contender<'a> {
 
     /// Checks whether the call must wait for other calls before it writes `keys`. Joins the keys' queues if any exists.
     pub(crate) fn before_write(&mut self, keys: &[Bytes]) -> Option<Delay> {
-        let speed = *self.speed.get_or_insert_with(|| Speed::of(self.attempt_began.elapsed()));
+        self.closure_time = self.attempt_began.elapsed();
+        let speed = *self.speed.get_or_insert(Speed::of(self.closure_time));
         let joined = self.ticket.as_ref().map_or(&[][..], Ticket::keys);
         if joined == keys {
             return None;
@@ -99,11 +109,27 @@ impl<'a> Contender<'a> {
         self.join(keys).then_some(Delay::Queue)
     }
 
-    /// Records that the call has written its keys, and passes its turn on.
-    pub(crate) fn after_write(&mut self) {
-        if let Some(ticket) = &mut self.ticket {
+    /// Records the end of a write that started at `began`, and passes the call's turn on if the write succeeded.
+    pub(crate) fn after_write(&mut self, began: Instant, has_succeeded: bool) {
+        self.budget.record_write(began);
+        if has_succeeded && let Some(ticket) = &mut self.ticket {
             ticket.leave_after_write();
         }
+    }
+
+    /// Returns whether an update's write should ask for the entry that it conflicts with, which saves an immediate
+    /// retry its read. After one conflict another is likely. Without contention, the entry would only waste bandwidth.
+    pub(crate) fn wants_conflicting_entry(&self) -> bool {
+        (1..IMMEDIATE_RETRIES).contains(&self.conflicts)
+    }
+
+    /// Handles an update's `conflict`, and waits for the retry. Returns the conflict's entry if the retry is immediate,
+    /// because after any delay that entry would be out of date.
+    pub(crate) async fn retry_update(&mut self, keys: &[Bytes], conflict: Error) -> Result<Option<Entry>> {
+        let delay = self.after_conflict(keys, None);
+        let is_immediate = self.conflicts <= IMMEDIATE_RETRIES && self.ticket.as_ref().is_none_or(Ticket::is_alone);
+        let entry = conflict.into_current_entry().filter(|_| is_immediate);
+        self.wait(if is_immediate { Delay::Backoff(Duration::ZERO) } else { delay }).await.map(|()| entry)
     }
 
     /// Handles a failed revision check. `keys` are those that the attempt both read and wrote, and `changed` is the key
@@ -125,6 +151,13 @@ impl<'a> Contender<'a> {
     pub(crate) fn after_abort(&mut self, keys: &[Bytes]) -> Delay {
         self.aborts += 1;
         self.after_loss(keys, keys, ABORT_BACKOFF_MAX)
+    }
+
+    /// Returns whether the closure should run again after an abort and `delay`, instead of its commit being resent. The
+    /// transaction that caused the abort has probably changed one of the keys, so it is usually best to read them
+    /// again. But it may only have read a key, and then a slow closure would be repeated for nothing.
+    pub(crate) fn should_rerun(&self, delay: Delay) -> bool {
+        matches!(delay, Delay::Queue) || self.closure_time <= SLOW_CLOSURE_COMMITS * self.budget.write_time()
     }
 
     /// Joins the queues of `keys`. If no call is ahead, returns a backoff, which applies to the whole queues of
@@ -152,11 +185,6 @@ impl<'a> Contender<'a> {
         if let Some(ticket) = &mut self.ticket {
             ticket.leave_after_loss(kept);
         }
-    }
-
-    /// Returns whether no other call is in any of this call's queues.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.ticket.as_ref().is_none_or(Ticket::is_alone)
     }
 
     /// Joins the queues of `keys` and leaves all others. Returns whether the call has to wait.

@@ -47,10 +47,6 @@ use crate::{
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A closure counts as slow if it takes longer than this many commits. After an abort, the commit of a slow closure is
-/// resent instead of running the closure again.
-const SLOW_CLOSURE_COMMITS: u32 = 4;
-
 /// An interactive transaction whose reads and writes are made by a closure, created by
 /// [`Client::transaction`](crate::Client::transaction) or [`Client::try_transaction`](crate::Client::try_transaction).
 /// `T` is the result type and `E` is the error type.
@@ -99,7 +95,6 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
         loop {
             let state = Arc::new(Mutex::new(TxnState::default()));
             let txn = Txn { backend: backend.clone(), deadline: contender.budget.deadline, state: state.clone() };
-            let began = Instant::now();
             let result = in_closure(async { body(txn).await }).await;
             let commit = std::mem::take(&mut *lock(&state)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
@@ -109,7 +104,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
             let keys = commit.read_modify_write_keys();
-            let delay = match try_commit(&commit, &keys, began.elapsed(), &backend, &mut contender).await {
+            let delay = match try_commit(&commit, &keys, &backend, &mut contender).await {
                 Ok(None) => return result,
                 Ok(Some(delay)) => delay,
                 Err(error) if is_write_conflict(&error, &commit) => contender.after_conflict(&keys, error.key()),
@@ -125,12 +120,11 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     }
 }
 
-/// Commits one run of a closure that took `closure_time`, and that both read and wrote `keys`. Returns `None` once it
-/// has committed, or otherwise the delay after which the closure must run again.
+/// Commits one run of a closure that both read and wrote `keys`. Returns `None` once it has committed, or otherwise the
+/// delay after which the closure must run again.
 async fn try_commit(
     commit: &Transaction,
     keys: &[Bytes],
-    closure_time: Duration,
     backend: &Backend,
     contender: &mut Contender<'_>,
 ) -> Result<Option<Delay>> {
@@ -142,12 +136,9 @@ async fn try_commit(
     }
 
     while commit.attempt(backend, contender).await?.is_none() {
-        // The transaction that caused the abort has probably changed one of the keys, so it is usually best to read
-        // them again. But it may only have read a key, and then a slow closure would be repeated for nothing.
-        let is_slow = closure_time > SLOW_CLOSURE_COMMITS * contender.budget.write_time();
         match contender.after_abort(keys) {
-            backoff @ Delay::Backoff(_) if is_slow => contender.wait(backoff).await?,
-            delay => return Ok(Some(delay)),
+            delay if contender.should_rerun(delay) => return Ok(Some(delay)),
+            backoff => contender.wait(backoff).await?,
         }
     }
     Ok(None)

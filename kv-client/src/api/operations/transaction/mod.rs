@@ -249,10 +249,7 @@ impl Transaction {
 
         let began = Instant::now();
         let sent = self.send(backend, contender.budget.deadline).await;
-        contender.budget.record_write(began);
-        if let Ok(Some(_)) = sent {
-            contender.after_write();
-        }
+        contender.after_write(began, matches!(sent, Ok(Some(_))));
         sent.map_err(|error| if self.is_read_only() { error.with_outcome(Outcome::NotApplied) } else { error })
     }
 
