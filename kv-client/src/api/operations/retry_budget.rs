@@ -96,10 +96,10 @@ impl RetryBudget {
         Instant::now() + backoff < self.last_attempt_at()
     }
 
-    /// Returns whether there is still enough time to send the current attempt's write, now that its reads and
-    /// application code have run.
-    pub(crate) fn has_time_to_write(&self) -> bool {
-        Instant::now() + self.reserve() / 2 < self.deadline
+    /// Returns whether there would still be enough time to send an attempt's write, after reads and application code
+    /// that take another `work`.
+    pub(crate) fn has_time_to_write_after(&self, work: Duration) -> bool {
+        Instant::now() + work + self.reserve() / 2 < self.deadline
     }
 
     fn reserve(&self) -> Duration {

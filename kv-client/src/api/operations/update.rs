@@ -126,7 +126,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
             let revision = held.map_or(Revision(0), |entry| entry.revision);
             if let Some(delay) = contender.before_write(keys) {
                 drop(value);
-                contender.wait(delay).await?;
+                contender.wait_to_rerun(delay).await?;
                 continue;
             }
 

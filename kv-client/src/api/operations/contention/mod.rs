@@ -9,6 +9,8 @@
 //!    again afterwards. Calls that write nothing therefore never wait.
 //! 3. A call that loses although it is at the front has lost to another client. It backs off and keeps its turn, so the
 //!    whole queue backs off with it.
+//! 4. A call whose turn comes too late for another run of its closure passes the turn on. Otherwise an overloaded key
+//!    would give every turn to such a call, because the oldest call goes first.
 //!
 //! The queues are only a scheduling hint. Every commit still checks the revisions that were read, so a mistake here can
 //! delay a call, but can't lose a write. Without conflicts there are no queues.
@@ -51,7 +53,7 @@ pub(crate) fn in_closure<F: Future>(future: F) -> impl Future<Output = F::Output
 
 /// What a call must do before its next attempt.
 #[derive(Clone, Copy, Debug)]
-#[must_use = "pass it to Contender::wait"]
+#[must_use = "pass it to Contender::wait or Contender::wait_to_rerun"]
 pub(crate) enum Delay {
     /// Wait for the calls that are ahead in a queue.
     Queue,
@@ -129,7 +131,7 @@ impl<'a> Contender<'a> {
         let delay = self.after_conflict(keys, None);
         let is_immediate = self.conflicts <= IMMEDIATE_RETRIES && self.ticket.as_ref().is_none_or(Ticket::is_alone);
         let entry = conflict.into_current_entry().filter(|_| is_immediate);
-        self.wait(if is_immediate { Delay::Backoff(Duration::ZERO) } else { delay }).await.map(|()| entry)
+        self.wait_to_rerun(if is_immediate { Delay::Backoff(Duration::ZERO) } else { delay }).await.map(|()| entry)
     }
 
     /// Handles a failed revision check. `keys` are those that the attempt both read and wrote, and `changed` is the key
@@ -200,6 +202,19 @@ impl<'a> Contender<'a> {
         self.ticket.get_or_insert_with(|| Ticket::new(queues, speed, priority)).join(keys)
     }
 
+    /// [Waits](Self::wait) until the closure may run again, and passes the turn on if that run would probably end too
+    /// late to commit. The call still runs its closure, because its last run may have been unusually slow, for example
+    /// during an election. If it finishes in time, it rejoins the queues at its old position.
+    pub(crate) async fn wait_to_rerun(&mut self, delay: Delay) -> Result<()> {
+        self.wait(delay).await?;
+
+        // Without a margin, the turn would go to a call that fails if it is only slightly slower than before.
+        if !self.budget.has_time_to_write_after(self.closure_time * 9 / 8) {
+            self.leave_after_loss(&[]);
+        }
+        Ok(())
+    }
+
     /// Waits until the next attempt may start.
     ///
     /// # Errors
@@ -217,7 +232,11 @@ impl<'a> Contender<'a> {
             _ => false,
         };
         self.attempt_began = Instant::now();
-        if may_retry && self.budget.has_time_to_write() { Ok(()) } else { Err(self.timeout_error(delay)) }
+        if may_retry && self.budget.has_time_to_write_after(Duration::ZERO) {
+            Ok(())
+        } else {
+            Err(self.timeout_error(delay))
+        }
     }
 
     /// Returns how long this call waits for a queue to move before it treats the calls ahead as stalled. The time grows

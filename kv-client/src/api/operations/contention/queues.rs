@@ -89,7 +89,7 @@ struct Priority {
 enum Exit {
     Wrote,
     WroteNothing,
-    /// The call wanted to write the key, but had a conflict on another key.
+    /// The call wanted to write the key, but had a conflict on another key, or is running out of time.
     LostElsewhere,
 }
 

@@ -99,7 +99,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             let commit = std::mem::take(&mut *lock(&state)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
 
-            if !commit.is_read_only() && !contender.budget.has_time_to_write() {
+            if !commit.is_read_only() && !contender.budget.has_time_to_write_after(Duration::ZERO) {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
@@ -115,7 +115,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
 
             // The result may own a resource, such as a lock guard, that the calls ahead need.
             drop((result, commit));
-            contender.wait(delay).await?;
+            contender.wait_to_rerun(delay).await?;
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::{FutureExt, future::BoxFuture};
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 
 use super::*;
 use crate::{ErrorKind, Outcome, Revision, Transaction};
@@ -309,6 +309,61 @@ async fn calls_beyond_the_capacity_of_a_key_time_out_without_effect() {
     }
     assert_eq!(kv.number("a").await, 200 - errors.len() as i64);
     assert_eq!(queue_count(&client), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overloaded_key_commits_at_the_rate_of_one_writer_even_if_closures_are_slow() {
+    const TURNS: u64 = 60;
+    for (callers, work, deadline) in [(50, 50, 300), (50, 200, 1_000), (50, 700, 5_000), (300, 200, 1_000)] {
+        let kv = DistantKv::new(ROUND_TRIP, 1);
+        kv.state().jitter_millis = 2;
+        let client = kv.client();
+        // A turn consists of the closure and two round trips with their jitter.
+        let end = Instant::now() + millis(TURNS * (work + 8));
+
+        let callers = (0..callers).map(|caller| {
+            let client = client.clone();
+            async move {
+                sleep(millis(deadline * caller / callers)).await;
+                while Instant::now() < end {
+                    let call = adder(&client, "a", millis(work), &Arc::default()).deadline(millis(deadline));
+                    if let Err(error) = call.await {
+                        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::NotApplied));
+                    }
+                }
+                Ok(())
+            }
+        });
+        let (_, commits) = tokio::join!(succeed_together(callers), sleep_until(end).then(|()| kv.number("a")));
+        assert!(commits >= TURNS as i64 * 9 / 10, "{commits} commits in {TURNS} turns of {work} ms");
+        assert_eq!(queue_count(&client), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_calls_commit_for_as_long_as_their_deadline_allows() {
+    for (calls, work) in [(1, 4_400), (2, 2_200), (3, 1_200), (4, 1_100)] {
+        let kv = DistantKv::new(ROUND_TRIP, 1);
+        let client = kv.client();
+        succeed_together((0..calls).map(|_| adder(&client, "a", millis(work), &Arc::default()))).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_whose_first_attempt_was_held_up_still_commits() {
+    let kv = DistantKv::new(ROUND_TRIP, 1);
+    let client = kv.client();
+    // After this election, no call has time for a second attempt that takes as long as its first.
+    kv.state().down_until = Some(Instant::now() + millis(2_500));
+
+    // New calls keep arriving, so the queue is never empty.
+    let add = || adder(&client, "a", millis(100), &Arc::default());
+    let writer = || async {
+        for _ in 0..5 {
+            add().await.unwrap();
+        }
+    };
+    join_all((0..12).map(|_| writer())).await;
 }
 
 #[tokio::test(start_paused = true)]
