@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     client::Client,
-    operations::{Call, write::Put},
+    operations::{Call, update::Next, write::Put},
 };
 use crate::{
     model::{
@@ -153,14 +153,14 @@ impl Registration {
         &self.record.key
     }
 
-    /// Stops the renewals and deletes the key. If the key is already gone, or another writer has replaced it, the call
-    /// succeeds without changing anything.
+    /// Stops the renewals and deletes the key. If the key is already gone, or has a different value, the call succeeds
+    /// without changing anything.
     ///
     /// If an earlier attempt to recreate the key had an unknown outcome, that write may still arrive afterwards. The
     /// key then expires after its time to live.
     ///
     /// # Errors
-    /// Same as [`Client::delete`]. Renewals stop even if the call fails, so the key expires after its time to live.
+    /// Same as [`Client::update`]. Renewals stop even if the call fails, so the key expires after its time to live.
     pub async fn end(mut self) -> Result<()> {
         let Some(renewals) = self.renewals.take() else { return Ok(()) };
         let ending = self.record.client.backend.releases().shield(renewals.end(self.record.clone()));
@@ -183,7 +183,7 @@ impl Drop for Registration {
 struct Renewals {
     /// Dropping this sender stops the task.
     stop: oneshot::Sender<()>,
-    task: JoinHandle<Option<Revision>>,
+    task: JoinHandle<()>,
 }
 
 impl Renewals {
@@ -194,8 +194,8 @@ impl Renewals {
         async move {
             // The wait is bounded because the task's runtime may no longer be running.
             let deadline = record.client.backend.call_deadline(None);
-            let revision = timeout_at(deadline, task).await.ok().and_then(|joined| joined.ok()?);
-            record.delete(revision, deadline).await
+            let _finished_or_due = timeout_at(deadline, task).await;
+            record.delete(deadline).await
         }
     }
 }
@@ -249,31 +249,23 @@ impl Record {
         }
     }
 
-    /// Deletes the key if it is at `revision`. If the revision is unknown, for example because the response to a put
-    /// was lost, deletes the key if it has this registration's value.
-    async fn delete(&self, mut revision: Option<Revision>, deadline: Instant) -> Result<()> {
-        let left = || deadline.saturating_duration_since(Instant::now());
-        if revision.is_none() {
-            let entry = self.client.get(&self.key).consistency(Consistency::Linearizable).deadline(left()).await?;
-            revision = entry.filter(|entry| entry.value == self.value).map(|entry| entry.revision);
-        }
-
-        let Some(revision) = revision else { return Ok(()) };
-        match self.client.delete(&self.key).if_revision(revision).durability(Durability::Sync).deadline(left()).await {
-            Err(error) if error.kind() != ErrorKind::Conflict => Err(error),
-            _ => Ok(()),
-        }
+    /// Deletes the key if it has this registration's value, whoever wrote that value.
+    async fn delete(&self, deadline: Instant) -> Result<()> {
+        let update = self.client.update(&self.key, |entry| match entry {
+            Some(entry) if entry.value == self.value => Next::Delete,
+            _ => Next::Keep,
+        });
+        update.deadline(deadline.saturating_duration_since(Instant::now())).await.map(drop)
     }
 }
 
-/// Keeps the key alive until `stopped` completes, and returns the last revision known to have the registration's value.
-/// `sent` is the send time of the put that wrote `revision`.
+/// Keeps the key alive until `stopped` completes. `sent` is the send time of the put that wrote `revision`.
 async fn keep_alive(
     record: Arc<Record>,
     mut revision: Option<Revision>,
     sent: Moment,
     mut stopped: oneshot::Receiver<()>,
-) -> Option<Revision> {
+) {
     let mut since = sent;
     let mut delay = record.ttl / 3;
     let mut is_failing = false;
@@ -287,7 +279,7 @@ async fn keep_alive(
         };
         let mut result = tokio::select! {
             biased;
-            _ = &mut stopped => return revision,
+            _ = &mut stopped => return,
             result = renewal => result,
         };
         if let Ok(KeyState::Absent) = result {

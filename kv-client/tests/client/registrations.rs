@@ -74,17 +74,13 @@ impl Case {
         now(self.client.put(KEY, VALUE).ttl(TTL));
     }
 
-    /// Takes a few random steps, and leaves their faults active. Returns whether one of the steps was a restore.
-    async fn disturb(&self, rng: &mut Rng) -> bool {
-        let mut has_restored = false;
+    /// Takes a few random steps, and leaves their faults active.
+    async fn disturb(&self, rng: &mut Rng) {
         for _ in 0..rng.usize(0..8) {
             match rng.u8(0..10) {
                 0 | 1 => self.delete(),
                 2 => self.supersede(),
-                3 => {
-                    self.restore();
-                    has_restored = true;
-                }
+                3 => self.restore(),
                 // The holder's process was paused, while time passed for the store.
                 4 => self.kv.advance(TTL.mul_f64(2.0 * rng.f64())),
                 // The key is deleted, and a successor arrives between two of the holder's calls.
@@ -102,7 +98,6 @@ impl Case {
             let pause_max = rng.choice([Duration::ZERO, PERIOD, 2 * TTL]).unwrap();
             sleep(pause_max.mul_f64(rng.f64())).await;
         }
-        has_restored
     }
 
     async fn check_listed_and_quiet(&self) {
@@ -162,15 +157,14 @@ async fn the_key_follows_its_holder_through_seeded_faults() {
             case.check_listed_and_quiet().await;
         }
 
-        let has_restored = case.disturb(rng).await;
+        case.disturb(rng).await;
         let ended = if rng.bool() {
             registration.end().await
         } else {
             drop(registration);
             case.client.close().await
         };
-        // The holder may not have noticed the new revision that a restore gave the key.
-        if ended.is_ok() && !has_restored {
+        if ended.is_ok() {
             case.check_gone("after a successful end");
         }
         case.heal();
@@ -227,6 +221,15 @@ async fn a_second_registration_replaces_the_value_without_a_gap() {
     let _new = client.register(KEY, "new").await.unwrap();
     old.end().await.unwrap();
     assert_eq!(client.get(KEY).await.unwrap().unwrap().value, "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ending_deletes_a_key_that_was_rewritten_with_the_same_value() {
+    let client = MemoryKv::new().client();
+    let registration = register(&client).await;
+    client.put(KEY, VALUE).await.unwrap();
+    registration.end().await.unwrap();
+    assert_eq!(client.get(KEY).await.unwrap(), None);
 }
 
 #[test]
