@@ -84,6 +84,19 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() {
 }
 
 #[tokio::test]
+async fn a_removal_ignores_another_cluster_that_has_taken_the_address_of_the_dead_node() {
+    let mut cluster = four_node_cluster();
+    let other = four_node_cluster();
+    other.store.lock().map.version += 100;
+    cluster.kill(2);
+    cluster.store.lock().map.nodes[1].client_address = other.nodes[1].address.clone();
+
+    let progress = cluster.client().await.admin().remove([NodeId(2)]).wait(LONG).await.unwrap();
+    assert!(progress.is_done(), "{progress}");
+    assert_eq!(operations(&other), []);
+}
+
+#[tokio::test]
 async fn a_removal_without_spare_nodes_needs_consent_and_plans_fewer_replicas() {
     let cluster = Cluster::start(3);
     cluster.raise_level();

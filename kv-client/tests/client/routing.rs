@@ -121,7 +121,7 @@ async fn start_slow_proxy(address: String) -> String {
 #[tokio::test]
 async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
     let ours = Cluster::start(1);
-    let other = Cluster::with_id(1, 9);
+    let other = Cluster::start(1);
     let addresses = format!("{},{}", other.url(), start_slow_proxy(ours.nodes[0].address.clone()).await);
     let connect = |url: String| {
         let long_timeout = Duration::from_secs(60);
@@ -140,7 +140,7 @@ async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
 #[tokio::test]
 async fn a_node_of_another_cluster_at_a_members_address_gets_no_admin_operation_and_no_watch() {
     let ours = Cluster::start(1);
-    let other = Cluster::with_id(1, 9);
+    let other = Cluster::start(1);
     ours.raise_level();
     let node = v1::Node { node: 2, client_address: other.nodes[0].address.clone(), weight: 1, ..Default::default() };
     ours.store.lock().map.nodes.push(node);
@@ -181,11 +181,11 @@ fn a_context_remembers_its_cluster() {
         output.map(|output| (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())).unwrap()
     };
     let url = cluster.url();
-    let id = "07".repeat(16);
+    let id = format!("{:032x}", cluster.store.lock().id);
     assert_eq!(ran(&format!("context add found {url}")).0, 0);
     assert_eq!(ran(&format!("context add named {url}?cluster={id}")).0, 0);
     assert_eq!(ran("put a 1").0, 0);
-    cluster.store.lock().id = 9;
+    cluster.store.lock().id ^= 1;
     for name in ["found", "named"] {
         let (code, err) = ran(&format!("put a 2 --context {name}"));
         assert_eq!(code, 1, "{err}");

@@ -7,15 +7,15 @@ use kv_proto::v1;
 
 use crate::data_failures::{HOUR, fake::Cluster, with_timeout};
 
-fn token(after: u64) -> Bytes {
-    WatchToken::at(ClusterId(u128::from_be_bytes([7; 16])), &KeyRange::default(), Revision(after), None).encode()
+fn token(cluster: ClusterId, after: u64) -> Bytes {
+    WatchToken::at(cluster, &KeyRange::default(), Revision(after), None).encode()
 }
 
-fn started(after: u64) -> v1::WatchResponse {
-    v1::WatchResponse { id: 1, news: v1::WatchNews::Started.into(), token: token(after), ..Default::default() }
+fn started(cluster: ClusterId, after: u64) -> v1::WatchResponse {
+    v1::WatchResponse { id: 1, news: v1::WatchNews::Started.into(), token: token(cluster, after), ..Default::default() }
 }
 
-fn puts(first: u64, last: u64) -> v1::WatchResponse {
+fn puts(cluster: ClusterId, first: u64, last: u64) -> v1::WatchResponse {
     let put = |revision| v1::Event {
         kind: v1::EventKind::Put.into(),
         key: "a".into(),
@@ -23,7 +23,11 @@ fn puts(first: u64, last: u64) -> v1::WatchResponse {
         place: 0,
         value: "v".into(),
     };
-    v1::WatchResponse { news: v1::WatchNews::Events.into(), events: (first..=last).map(put).collect(), ..started(last) }
+    v1::WatchResponse {
+        news: v1::WatchNews::Events.into(),
+        events: (first..=last).map(put).collect(),
+        ..started(cluster, last)
+    }
 }
 
 fn failed(kind: v1::ErrorKind, denied: bool) -> v1::WatchResponse {
@@ -54,28 +58,29 @@ async fn an_operation_that_a_node_does_not_know_is_unsupported() {
 #[tokio::test]
 async fn a_watch_resumes_after_its_last_response_until_it_is_denied() {
     let cluster = Cluster::start(2);
-    let mut unreadable = puts(5, 6);
+    let id = ClusterId(cluster.store.lock().id);
+    let mut unreadable = puts(id, 5, 6);
     unreadable.events[1].kind = 77;
     cluster.store.lock().watches.extend([
         vec![failed(v1::ErrorKind::Overloaded, false)],
-        vec![started(0), puts(1, 3)],
-        vec![started(3), puts(4, 4), failed(v1::ErrorKind::NoQuorum, false)],
-        vec![started(4), unreadable],
-        vec![started(4), puts(5, 6), failed(v1::ErrorKind::Invalid, true)],
+        vec![started(id, 0), puts(id, 1, 3)],
+        vec![started(id, 3), puts(id, 4, 4), failed(v1::ErrorKind::NoQuorum, false)],
+        vec![started(id, 4), unreadable],
+        vec![started(id, 4), puts(id, 5, 6), failed(v1::ErrorKind::Invalid, true)],
         vec![failed(v1::ErrorKind::Invalid, true)],
     ]);
     let mut watching = cluster.client().await.watch(..).deadline(HOUR).await.unwrap();
     for revision in 1..=6 {
         let event = with_timeout(watching.next()).await.unwrap().unwrap();
         assert!(matches!(&event, Event::Put(entry) if entry.revision.0 == revision), "{event:?}");
-        assert_eq!(watching.token().as_bytes(), token(revision));
+        assert_eq!(watching.token().as_bytes(), token(id, revision));
     }
     assert_eq!(with_timeout(watching.next()).await.unwrap().unwrap_err().kind(), ErrorKind::Denied);
     assert!(watching.next().await.is_none());
     assert!(watching.next().await.is_none(), "it stays ended");
     let store = cluster.store.lock();
     let places: Vec<_> = store.watched.iter().map(|(_, request)| request.after.clone()).collect();
-    assert_eq!(places, [Bytes::new(), Bytes::new(), token(3), token(4), token(4), token(6)]);
+    assert_eq!(places, [Bytes::new(), Bytes::new(), token(id, 3), token(id, 4), token(id, 4), token(id, 6)]);
     assert_ne!(store.watched[0].0, store.watched[1].0, "another node is tried first");
 }
 
@@ -83,23 +88,25 @@ async fn a_watch_resumes_after_its_last_response_until_it_is_denied() {
 #[ignore = "slow"]
 async fn a_watch_leaves_a_silent_node_and_reports_a_long_failure_without_ending() {
     let cluster = Cluster::start(1);
+    let id = ClusterId(cluster.store.lock().id);
     cluster.store.lock().keeps_watches_open = true;
-    cluster.store.lock().watches.push_back(vec![started(0)]);
+    cluster.store.lock().watches.push_back(vec![started(id, 0)]);
     let mut watching = cluster.client().await.watch(..).await.unwrap();
     let error = with_timeout(watching.next()).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("failed for 30 seconds"), "{error}");
-    cluster.store.lock().watches.push_back(vec![started(0), puts(1, 1)]);
+    cluster.store.lock().watches.push_back(vec![started(id, 0), puts(id, 1, 1)]);
     assert!(matches!(with_timeout(watching.next()).await, Some(Ok(Event::Put(_)))));
 }
 
 #[tokio::test]
 async fn a_watched_map_never_shows_half_a_listing() {
     let cluster = Cluster::start(1);
-    let news = |news: v1::WatchNews| v1::WatchResponse { news: news.into(), ..started(1) };
+    let id = ClusterId(cluster.store.lock().id);
+    let news = |news: v1::WatchNews| v1::WatchResponse { news: news.into(), ..started(id, 1) };
     let denied = || failed(v1::ErrorKind::Invalid, true);
     cluster.store.lock().watches.extend([
-        vec![started(0), puts(1, 1), news(v1::WatchNews::Synced)],
-        vec![started(1), news(v1::WatchNews::HistoryLost), puts(2, 2), denied()],
+        vec![started(id, 0), puts(id, 1, 1), news(v1::WatchNews::Synced)],
+        vec![started(id, 1), news(v1::WatchNews::HistoryLost), puts(id, 2, 2), denied()],
         vec![denied()],
     ]);
     let mut map = with_timeout(cluster.client().await.watched_map("")).await.unwrap();

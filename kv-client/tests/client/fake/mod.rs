@@ -33,13 +33,11 @@ impl Shared {
 
 impl Cluster {
     /// Starts a fake cluster with nodes 1 to `count` and three data shards, all led by node 1.
+    ///
+    /// Each cluster has a random id. A killed node's port may go to a node of another test, even in another process,
+    /// and only the id tells the client that this node is not a member.
     pub fn start(count: u64) -> Self {
-        Self::with_id(count, 7)
-    }
-
-    /// Like `start`, but with a cluster id derived from `id`.
-    pub fn with_id(count: u64, id: u8) -> Self {
-        let store = Shared(Arc::new(Mutex::new(Store::new(id))));
+        let store = Shared(Arc::new(Mutex::new(Store::new(fastrand::u128(1..)))));
         let nodes: Vec<_> = (1..=count).map(|id| Node::start(id, store.clone())).collect();
         store.lock().map = map(1, &nodes);
         Self { nodes, store }

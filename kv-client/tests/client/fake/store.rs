@@ -57,7 +57,7 @@ pub enum Reaction {
 type SnapshotAnswers = Box<dyn FnMut(ShardId, &v1::snapshot_request::Action) -> Answer + Send>;
 
 pub struct Store {
-    pub id: u8,
+    pub id: u128,
     pub map: v1::ShardMap,
     /// Whether nodes attach the shard map to their responses when the client's copy is outdated.
     pub pushes_map: bool,
@@ -99,7 +99,7 @@ pub struct Store {
 }
 
 impl Store {
-    pub fn new(id: u8) -> Self {
+    pub fn new(id: u128) -> Self {
         Self {
             id,
             map: v1::ShardMap::default(),
@@ -127,7 +127,7 @@ impl Store {
     }
 
     pub fn cluster(&self) -> Bytes {
-        vec![self.id; 16].into()
+        self.id.to_be_bytes().to_vec().into()
     }
 
     /// Returns the idempotency keys of all writes received, as `(session, sequence, floor)`. The floor is the lowest
