@@ -123,16 +123,23 @@ fn retry_open<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     call()
 }
 
-/// Returns the total size of all files under a directory, or 0 if the directory does not exist.
-fn bytes_below(directory: &Path) -> io::Result<u64> {
+/// Returns the total size of the replicas' files in a node's `checkpoints` directory. Other entries, such as the
+/// `lost+found` of a dedicated disk, are ignored and need not be readable.
+fn checkpoint_bytes(checkpoints: &Path) -> Result<u64, DiskError> {
+    bytes_below(checkpoints, |name| name.strip_prefix('r').is_some_and(|number| number.parse::<u64>().is_ok()))
+}
+
+/// Returns the total size of the files in or below those entries of a directory whose names match `is_counted`, or 0 if
+/// the directory does not exist.
+fn bytes_below(directory: &Path, is_counted: fn(&str) -> bool) -> Result<u64, DiskError> {
+    let unlisted = |error| disk_error("list", directory, &error);
     let mut bytes = 0;
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        bytes += if entry.file_type()?.is_dir() { bytes_below(&entry.path())? } else { entry.metadata()?.len() };
+    for entry in if_present(fs::read_dir(directory)).map_err(unlisted)?.into_iter().flatten() {
+        let entry = entry.map_err(unlisted)?;
+        if is_counted(&entry.file_name().to_string_lossy()) {
+            let metadata = entry.metadata().map_err(|error| disk_error("look at", &entry.path(), &error))?;
+            bytes += if metadata.is_dir() { bytes_below(&entry.path(), |_| true)? } else { metadata.len() };
+        }
     }
     Ok(bytes)
 }

@@ -2,8 +2,11 @@
 //! use.
 
 use std::{
-    fs::{self, File},
-    os::unix::fs::{MetadataExt, chown, symlink},
+    fs::{self, File, Permissions},
+    os::unix::{
+        fs::{MetadataExt, PermissionsExt, chown, symlink},
+        process::CommandExt,
+    },
     path::{Path, PathBuf},
     process::{Command, Output},
     time::{Duration, SystemTime},
@@ -51,10 +54,13 @@ async fn node_with_chain() -> (TestCluster, [PathBuf; 3]) {
     (cluster, chain.try_into().unwrap())
 }
 
-/// Runs the `recover` command that is suggested on the last line of a recovery report.
+/// Returns the arguments of the `recover` command that is suggested on the last line of a recovery report.
+fn suggested_arguments(report: &Output) -> Vec<&str> {
+    str::from_utf8(&report.stdout).unwrap().lines().last().unwrap().split_whitespace().skip(2).collect()
+}
+
 fn run_suggested_command(report: &Output) -> Output {
-    let report = String::from_utf8_lossy(&report.stdout);
-    recover(&[], &Vec::from_iter(report.lines().last().unwrap().split_whitespace().skip(2)))
+    recover(&[], &suggested_arguments(report))
 }
 
 async fn keys_after_a_start(cluster: &mut TestCluster) -> usize {
@@ -186,6 +192,45 @@ async fn a_checkpoint_that_cannot_be_read_is_not_skipped_as_corrupt() {
 fn owned_by_root(path: &Path) -> Vec<PathBuf> {
     let below = fs::read_dir(path).into_iter().flatten().flat_map(|entry| owned_by_root(&entry.unwrap().path()));
     below.chain((path.metadata().unwrap().uid() == 0).then(|| path.to_owned())).collect()
+}
+
+#[tokio::test]
+async fn only_the_directories_of_replicas_must_be_readable() {
+    let (mut cluster, [oldest, ..]) = node_with_chain().await;
+    let data = cluster.data(1);
+    let foreign = ["", "log", "checkpoints"].map(|part| data.join(part).join("lost+found"));
+    foreign.iter().for_each(|path| fs::create_dir(path).unwrap());
+    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+
+    // Root can read any directory, so it runs the command as another user, who may have no access to the build
+    // directory.
+    let is_root = rustix::process::geteuid().is_root();
+    let mut server = PathBuf::from(SERVER);
+    if is_root {
+        server = cluster.directory().join("kv-server");
+        assert!(Command::new("install").arg(SERVER).arg(&server).status().unwrap().success());
+        owned_by_root(cluster.directory()).iter().for_each(|path| chown(path, Some(NOBODY), Some(NOBODY)).unwrap());
+    }
+    let recover = |arguments: &[&str]| {
+        let mut command = Command::new(&server);
+        if is_root {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command.arg("recover").args(arguments).output().unwrap()
+    };
+
+    let checkpoints = oldest.parent().unwrap();
+    set_mode(checkpoints, 0o000);
+    let refused = recover(&[data.to_str().unwrap()]);
+    set_mode(checkpoints, 0o700);
+    assert_output(&refused, 6, &[&format!("{}: Permission denied", checkpoints.display())]);
+
+    foreign.iter().for_each(|path| set_mode(path, 0o000));
+    let report = recover(&[data.to_str().unwrap()]);
+    assert_output(&report, 0, &[]);
+    assert_output(&recover(&suggested_arguments(&report)), 0, &["The cluster continues"]);
+    assert_eq!(keys_after_a_start(&mut cluster).await, 3);
+    foreign.iter().for_each(|path| set_mode(path, 0o700));
 }
 
 #[tokio::test]

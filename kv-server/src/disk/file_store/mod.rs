@@ -37,7 +37,7 @@ use lru::LruCache;
 use self::{
     index_metrics::IndexMetrics, pins::Pins, readers::ReaderPool, section_cache::SectionCache, stalls::StallLimiter,
 };
-use super::{Inventory, bytes_below, page_cache, retry_open, stored::StoredIndexes};
+use super::{Inventory, checkpoint_bytes, page_cache, retry_open, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
@@ -235,7 +235,7 @@ impl KeyIndex {
         let seed = RandomState::new().hash_one(0);
         let row_bytes_max = usize::try_from(limits.memory_bytes_max / 2).unwrap_or(usize::MAX);
         let share = SharedIndexState {
-            file_bytes_at_start: Mutex::new(bytes_below(&files.root.proc_fd_path()).unwrap_or(0)),
+            file_bytes_at_start: Mutex::new(checkpoint_bytes(&files.root.proc_fd_path()).unwrap_or(0)),
             seed,
             usage: Mutex::default(),
             stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,

@@ -21,7 +21,7 @@ use kv_core::{
 
 use self::owner::Owner;
 use super::{
-    RealFiles, RealLog, bytes_below,
+    RealFiles, RealLog, checkpoint_bytes,
     directory::{DirectoryError, DirectoryLock, check_link, exists, identity_error, lock},
     disk_error, markers,
     set_aside::SET_ASIDE,
@@ -91,7 +91,7 @@ impl OfflineDirectory {
         let log_path = path.join("log");
         let last_written = newest_file(&log_path).map_err(|error| disk_error("look at", &log_path, &error))?;
         let checkpoints = path.join("checkpoints");
-        let bytes = bytes_below(&checkpoints).map_err(|error| disk_error("look at", &checkpoints, &error))?;
+        let bytes = checkpoint_bytes(&checkpoints)?;
 
         let disks = Disks { node, files, checkpoints: RealFiles::at(checkpoints), log: RealLog::at(log_path) };
         Ok(Self {

@@ -52,7 +52,7 @@ impl StoredIndexes {
     /// Returns the approximate memory needed to load all stored checkpoint file indexes. The estimate counts only the
     /// large indexes that have their own files, and ignores the small ones in sled.
     pub(super) fn bytes(&self) -> u64 {
-        bytes_below(&self.large_directory).unwrap_or(0)
+        bytes_below(&self.large_directory, |_| true).unwrap_or(0)
     }
 
     pub(super) fn replicas(&self) -> Vec<ReplicaId> {
