@@ -52,6 +52,8 @@ pub(crate) struct PortMemory {
     pub(super) waiters: Waiters,
     /// When a call last got or released a [`Resource::TopicReaders`] slot without delay.
     pub(super) topic_reader_progress: AtomicU64,
+    /// Queues the connections that are waiting to open another batch of calls. See `limits::rate_limit`.
+    pub(crate) call_batches: Arc<tokio::sync::Mutex<()>>,
     bytes_max: usize,
     opened: Instant,
     connections: Mutex<Vec<Weak<ConnectionState>>>,
@@ -76,6 +78,7 @@ impl PortMemory {
             ledger: Ledger::default(),
             waiters: Waiters::default(),
             topic_reader_progress: AtomicU64::new(0),
+            call_batches: Arc::default(),
             bytes_max,
             opened: Instant::now(),
             connections: Mutex::default(),

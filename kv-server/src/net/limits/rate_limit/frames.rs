@@ -4,8 +4,8 @@
 //! event loop. None of them is an error, so the connection is paused rather than closed: its socket buffer fills up,
 //! and the sender blocks. Useful traffic (calls, data, and bytes sent to the client) earns allowance for such frames.
 //!
-//! *Not limited here*: calls (see `inbox.rs`), and many connections that each stay within their allowance (see
-//! `port.rs`).
+//! *Not limited here*: calls that send data (see `inbox.rs`), and many connections that each stay within their
+//! allowance (see `port.rs`).
 
 use std::time::Duration;
 
@@ -29,6 +29,9 @@ const FRAMES_PER_CALL: i64 = 4;
 /// A client may send one additional HTTP/2 control frame unthrottled for every this many bytes of data transferred in
 /// either direction.
 const BYTES_PER_FRAME: usize = 64;
+/// Number of calls that each non-empty DATA frame allows a connection to open without a pause. It is more than one so
+/// that an ordinary client builds up an allowance for bursts, in which all HEADERS frames may precede the DATA frames.
+const CALLS_PER_DATA_FRAME: usize = 2;
 /// Minimum pause in reading from a connection that sent too many HTTP/2 control frames, so that the connection's task
 /// doesn't wake up for every frame.
 const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(50);
@@ -50,6 +53,8 @@ pub(crate) struct FrameLimiter {
     sent_bytes: usize,
     /// Number of RST_STREAM frames that may still be parsed before the rest of the connection's input is held back.
     resets_left: usize,
+    /// Number of HEADERS frames that may still be parsed before the rest of the connection's input is held back.
+    pub(super) calls_left: usize,
     /// Whether at least one HTTP/2 frame header was received.
     speaks_http2: bool,
 }
@@ -58,7 +63,7 @@ pub(crate) struct FrameLimiter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameScan {
     /// Number of input bytes scanned. This is less than the input length if the scan stopped early, because it reached
-    /// the limit on HTTP/2 RST_STREAM frames.
+    /// the limit on HTTP/2 RST_STREAM or HEADERS frames.
     pub(crate) bytes: usize,
     /// Total payload length of the DATA frames that start in the scanned bytes.
     pub(crate) data_bytes: usize,
@@ -75,6 +80,7 @@ impl FrameLimiter {
             header_bytes: 0,
             sent_bytes: 0,
             resets_left: usize::MAX,
+            calls_left: usize::MAX,
             speaks_http2: false,
         }
     }
@@ -119,11 +125,11 @@ impl FrameLimiter {
     }
 
     /// Scans received bytes for HTTP/2 frame headers, and updates the connection's budget for control frames. Stops
-    /// early, just after a frame header, if the limit on RST_STREAM frames is reached.
+    /// early, just after a frame header, if the limit on RST_STREAM or HEADERS frames is reached.
     pub(crate) fn read(&mut self, bytes: &[u8]) -> FrameScan {
         let mut left = bytes;
         let mut data_bytes = 0;
-        while !left.is_empty() && self.resets_left > 0 {
+        while !left.is_empty() && self.resets_left > 0 && self.calls_left > 0 {
             if self.skip > 0 {
                 let skipped = self.skip.min(left.len());
                 self.skip -= skipped;
@@ -154,8 +160,11 @@ impl FrameLimiter {
             DATA if self.skip > 0 => self.earn(1 + (self.skip / BYTES_PER_FRAME) as i64),
             _ => self.allowance -= 1,
         }
-        if kind == RST_STREAM {
-            self.resets_left = self.resets_left.saturating_sub(1);
+        match kind {
+            RST_STREAM => self.resets_left -= 1,
+            HEADERS => self.calls_left -= 1,
+            DATA if self.skip > 0 => self.calls_left = self.calls_left.saturating_add(CALLS_PER_DATA_FRAME),
+            _ => {}
         }
     }
 

@@ -7,21 +7,27 @@
 //! But well-behaved clients also send bursts of resets, when they cancel concurrent calls or when their deadlines
 //! expire during a stall. Resets are therefore passed on in batches, each after the preceding calls were accepted.
 //! Connections that send resets continuously share one rate limit.
+//!
+//! Opening a call costs the sender a few bytes and the node a task, and tasks run in FIFO order. Calls that outnumber
+//! a connection's DATA frames are therefore passed on in batches too, and the port's connections take turns, one batch
+//! at a time. Other tasks run between any two batches, so they never queue behind the whole flood. No timer is
+//! involved, and a connection that has no other connection to take turns with opens its whole burst at once.
 
 pub(crate) mod bytes;
 pub(crate) mod frames;
 
 use std::{
-    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
+use futures_util::{FutureExt, future::BoxFuture};
 use prometheus::IntCounter;
 use tokio::{
     io::ReadBuf,
-    time::{Instant, Sleep, sleep},
+    task::yield_now,
+    time::{Instant, sleep},
 };
 
 use self::{
@@ -38,13 +44,18 @@ const BURST_BATCHES_MAX: usize = 128;
 /// Pause in reading between two batches of RST_STREAM frames. It gives the HTTP/2 server time to accept the calls that
 /// arrived before the resets.
 const RESET_BATCH_DELAY: Duration = Duration::from_millis(1);
+/// Number of calls that a connection may open without sending data before it has to wait for its next turn.
+const CALLS_PER_BATCH: usize = 32;
+/// Replaces `CALLS_PER_BATCH` if no other connection is taking a turn. It covers all the streams of a connection.
+const CALLS_PER_UNCONTENDED_BATCH: usize = 1_280;
 
-/// Limits the rate at which an HTTP/2 connection may send control frames, stream resets and incomplete messages.
+/// Limits the rate at which an HTTP/2 connection may send control frames, stream resets, calls without data and
+/// incomplete messages.
 pub(crate) struct RateLimiter {
     connection: Arc<ConnectionState>,
     frame_limit: FrameLimiter,
     byte_limit: ByteLimiter,
-    pause: Option<Pin<Box<Sleep>>>,
+    pause: Option<BoxFuture<'static, ()>>,
     /// A guard that includes this connection in its port's count of throttled connections. It is set while the
     /// connection is throttled, either for sending too many bytes without completing a message or for flooding
     /// RST_STREAM frames.
@@ -53,8 +64,8 @@ pub(crate) struct RateLimiter {
     slowed: IntCounter,
     /// Number of batches of RST_STREAM frames that were read since the socket last had no more data.
     reset_batches: usize,
-    /// Bytes that were read from the socket but not yet passed to the HTTP/2 library, because the limit on RST_STREAM
-    /// frames per batch was reached.
+    /// Bytes that were read from the socket but not yet passed to the HTTP/2 library, because a batch of RST_STREAM
+    /// or HEADERS frames was full.
     buffered: Vec<u8>,
     is_http2: bool,
 }
@@ -65,6 +76,7 @@ impl RateLimiter {
         let now = Instant::now();
         let mut frame_limit = FrameLimiter::new(now);
         frame_limit.allow_resets(RESETS_PER_BATCH);
+        frame_limit.calls_left = CALLS_PER_BATCH;
         Self {
             connection,
             frame_limit,
@@ -142,8 +154,12 @@ impl RateLimiter {
         }
         let passed = self.scan(bytes);
         if self.frame_limit.is_at_last_reset() {
-            self.buffered.splice(..0, bytes[passed..].iter().copied());
             self.end_reset_batch();
+        } else if self.frame_limit.calls_left == 0 {
+            self.end_call_batch();
+        }
+        if passed < bytes.len() {
+            self.buffered.splice(..0, bytes[passed..].iter().copied());
         }
         passed
     }
@@ -171,9 +187,133 @@ impl RateLimiter {
         self.pause = Some(Box::pin(sleep(pause)));
     }
 
+    /// Takes a turn for the next batch of calls. Pauses reading if other connections are ahead in the queue.
+    fn end_call_batch(&mut self) {
+        let queue = Arc::clone(&self.connection.port_memory().call_batches);
+        let uncontended = Arc::clone(&queue).try_lock_owned();
+        let must_wait = uncontended.is_err();
+
+        // The turn needs its own task. hyper retries a pending read without yielding, which would end the turn early,
+        // and stops reading while its writes are blocked, which would keep the lock from the other connections.
+        let turn = tokio::spawn(async move {
+            let _first = if let Ok(first) = uncontended { first } else { queue.lock_owned().await };
+            yield_now().await;
+        });
+        self.pause = must_wait.then(|| turn.map(drop).boxed());
+        self.frame_limit.calls_left = if must_wait { CALLS_PER_BATCH } else { CALLS_PER_UNCONTENDED_BATCH };
+    }
+
     /// Records bytes sent to the client. Sending data raises the number of HTTP/2 control frames that the client may
     /// send unthrottled.
     pub(crate) fn record_sent(&mut self, bytes: usize) {
         self.frame_limit.record_sent(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::poll_fn,
+        sync::atomic::{AtomicUsize, Ordering},
+        task::Waker,
+    };
+
+    use super::*;
+    use crate::{
+        net::admission::{PortMemory, UNREAD_BYTES_MAX},
+        telemetry::metrics::UnreadCounters,
+    };
+
+    const CALLS: usize = 1_280;
+    const HEADERS_FRAME: [u8; 10] = [0, 0, 1, 1, 4, 0, 0, 0, 1, 7];
+    const DATA_FRAME: [u8; 10] = [0, 0, 1, 0, 1, 0, 0, 0, 1, 7];
+
+    fn port() -> Arc<PortMemory> {
+        PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered())
+    }
+
+    /// Returns the rate limiter of a new connection that has sent its preface.
+    fn connect(port: &Arc<PortMemory>) -> RateLimiter {
+        let mut limiter = RateLimiter::new(ConnectionState::open(port, None), IntCounter::new("n", "n").unwrap());
+        limiter.read(&[0; 24]);
+        limiter
+    }
+
+    /// Passes all of `input` through `limiter`, and adds the number of bytes to `passed` after each read.
+    async fn receive(limiter: &mut RateLimiter, mut input: Vec<u8>, passed: &AtomicUsize) {
+        let mut bytes = passed_by(limiter, &input, passed);
+        while bytes < input.len() {
+            // hyper retries a pending read after each call that it accepts, without yielding in between.
+            poll_fn(|context| {
+                let _first = limiter.poll_ready(context);
+                limiter.poll_ready(context)
+            })
+            .await;
+            input.truncate(input.len() - bytes);
+            assert!(limiter.take_buffered(&mut ReadBuf::new(&mut input)));
+            bytes = passed_by(limiter, &input, passed);
+        }
+    }
+
+    fn passed_by(limiter: &mut RateLimiter, input: &[u8], passed: &AtomicUsize) -> usize {
+        let bytes = limiter.read(input);
+        passed.fetch_add(bytes, Ordering::Relaxed);
+        bytes
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn other_tasks_run_between_the_batches_of_a_flood_of_calls() {
+        const CONNECTIONS: usize = 100;
+        let port = port();
+        let passed = Arc::new(AtomicUsize::new(0));
+        for _ in 0..CONNECTIONS {
+            let mut limiter = connect(&port);
+            let passed = Arc::clone(&passed);
+            tokio::spawn(async move { receive(&mut limiter, HEADERS_FRAME.repeat(CALLS), &passed).await });
+        }
+
+        let bystander = tokio::spawn(async move {
+            let calls = || passed.load(Ordering::Relaxed) / HEADERS_FRAME.len();
+            assert!(calls() <= CALLS + CONNECTIONS * CALLS_PER_BATCH, "{} calls were ahead of a new client", calls());
+            // The last connection to finish has no contention, and may open the rest of its calls at once.
+            while calls() < (CONNECTIONS - 1) * CALLS {
+                let before = calls();
+                yield_now().await;
+                assert!(calls() - before <= 2 * CALLS_PER_BATCH, "{} calls in a row", calls() - before);
+            }
+        });
+        bystander.await.unwrap();
+    }
+
+    /// Returns a burst of calls in which all HEADERS frames precede the DATA frames.
+    fn burst() -> Vec<u8> {
+        [HEADERS_FRAME.repeat(CALLS), DATA_FRAME.repeat(CALLS)].concat()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_uncontended_burst_is_not_paused() {
+        assert!(receive(&mut connect(&port()), burst(), &AtomicUsize::new(0)).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_waits_neither_for_a_timer_nor_for_connections_that_are_not_being_read() {
+        let port = port();
+        let mut blocked = [connect(&port), connect(&port)];
+        for limiter in &mut blocked {
+            limiter.read(&burst());
+            let _paused = limiter.poll_ready(&mut Context::from_waker(Waker::noop()));
+        }
+
+        let began = Instant::now();
+        let mut limiter = connect(&port);
+        tokio::time::timeout(Duration::from_secs(1), receive(&mut limiter, burst(), &AtomicUsize::new(0)))
+            .await
+            .unwrap();
+        assert_eq!(began.elapsed(), Duration::ZERO);
+
+        // Once the connection has sent messages, its bursts are not split into batches.
+        for _ in 0..3 {
+            assert_eq!(limiter.read(&burst()), burst().len());
+        }
     }
 }
