@@ -60,6 +60,8 @@ pub(crate) struct Gateway {
     watches: Arc<WatchDriver>,
     layouts: Arc<LayoutCache>,
     is_local_only: bool,
+    /// Whether gets wait for memory for their values. A topic reader admits its messages itself.
+    admits_values: bool,
 }
 
 impl Gateway {
@@ -75,6 +77,7 @@ impl Gateway {
             watches,
             layouts: Arc::default(),
             is_local_only: false,
+            admits_values: true,
         }
     }
 
@@ -93,16 +96,15 @@ impl Gateway {
     ) -> Result<v1::result::Result, Error> {
         let method = Method::of_wire(Some(&call));
         let counted = self.shared.metrics.requests.call(method);
+        let route = Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only);
+        let admits_value = self.admits_values && matches!(method, Method::Get | Method::GetTtl);
         #[cfg(feature = "traces")]
         if traces::Trace::current().is_some() {
-            let routed =
-                Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only).call(caller, call);
+            let routed = Box::pin(route.call(caller, call, admits_value));
             let (name, kind) = (method.label(), opentelemetry::trace::SpanKind::Server);
-            return counted.finish(traces::span(name, kind, self.shared.identity.node(), None, Box::pin(routed)).await);
+            return counted.finish(traces::span(name, kind, self.shared.identity.node(), None, routed).await);
         }
-        counted.finish(
-            Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only).call(caller, call).await,
-        )
+        counted.finish(route.call(caller, call, admits_value).await)
     }
 
     /// Executes a unary snapshot call and records it in the metrics.

@@ -78,11 +78,12 @@ impl<'a> Route<'a> {
     }
 
     /// Authorizes, rate-limits and executes a unary call. On success, returns the result variant that corresponds to
-    /// the type of `call`.
+    /// the type of `call`. If `admits_value` is set, the call is a get that must wait for memory for its value.
     pub(super) async fn call(
         mut self,
         caller: &Caller,
         mut call: v1::op::Operation,
+        admits_value: bool,
     ) -> Result<v1::result::Result, Error> {
         let key = position_of(&call)?;
         let initial_shards =
@@ -102,10 +103,9 @@ impl<'a> Route<'a> {
             sent.last_hash = admitted.last_hash;
         }
 
-        let is_get = matches!(call, v1::op::Operation::Get(_) | v1::op::Operation::GetTtl(_));
         let (call, operation) = (&call, &operation);
         let ask = |deadline| async move { Route { deadline, ..self }.ask(key, call, operation).await?.into_wire() };
-        let answered = get_within_budget(caller.connection().filter(|_| is_get), self.deadline, ask);
+        let answered = get_within_budget(caller.connection().filter(|_| admits_value), self.deadline, ask);
         let result = tokio::select! {
             biased;
             error = revoked => Err(error),

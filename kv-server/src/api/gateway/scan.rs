@@ -34,7 +34,7 @@ use super::{
 use crate::{
     access::Caller,
     convert::{ScanConsistency, found_to_wire, page_request_to_wire, scan_from_wire},
-    net::admission::{Demand, Permit, Resource, ScanMemory},
+    net::admission::{Demand, Permit, ScanMemory},
     shared::Shared,
     telemetry::{audit::PendingLine, metrics::Method},
 };
@@ -220,9 +220,9 @@ impl Source for OpenScan {
 impl OpenScan {
     /// Returns the next result page, which may be empty.
     async fn next_page(&mut self) -> Result<Vec<Found>, Error> {
-        self.fetch_pages().await?;
+        let fetched_bytes = self.fetch_pages().await?;
         let entries = self.merge.next_page();
-        if let Err(demand) = self.memory.take_page(memory_bytes(&entries), self.merge.is_done()) {
+        if let Err(demand) = self.memory.finish_round(fetched_bytes, memory_bytes(&entries), self.merge.is_done()) {
             drop(entries);
             self.merge = self.scans.merger(&self.request.0, self.request.1)?;
             self.memory.wait_to_restart(demand).await?;
@@ -232,12 +232,13 @@ impl OpenScan {
         Ok(entries)
     }
 
-    /// Fetches pages from the shards whose buffered entries are running low, and passes them to the merger.
-    async fn fetch_pages(&mut self) -> Result<(), Error> {
+    /// Fetches pages from the shards whose buffered entries are running low, and passes them to the merger. Returns
+    /// their size in bytes.
+    async fn fetch_pages(&mut self) -> Result<usize, Error> {
         let fetches = self.merge.requests().into_iter().map(|request| {
             let scans = Arc::clone(&self.scans);
             let page = fetch_page(scans, self.is_local_only, self.reader.user, request, self.state.clone());
-            let mut charge = self.memory.connection().charge(Resource::BufferedScans, 0);
+            let mut charge = self.memory.page_charge();
             async move {
                 let page = page.await?;
                 charge.set(memory_bytes(&page.entries));
@@ -251,14 +252,10 @@ impl OpenScan {
         // In a task, the round finishes and releases its reservation even if the stream stops being polled.
         let mut task = JoinSet::new();
         task.spawn(self.memory.fetch(round));
-        let pages = task.join_next().await.and_then(Result::ok);
-        for (page, charge) in
-            pages.ok_or_else(|| Error::not_applied(ErrorKind::Internal, "a page of the scan was lost"))??
-        {
-            self.memory.buffer(charge);
-            self.merge.handle_page(page)?;
-        }
-        Ok(())
+        let Some(Ok(pages)) = task.join_next().await else {
+            return Err(Error::not_applied(ErrorKind::Internal, "a page of the scan was lost"));
+        };
+        pages?.into_iter().map(|(page, charge)| self.merge.handle_page(page).map(|()| charge.amount())).sum()
     }
 }
 

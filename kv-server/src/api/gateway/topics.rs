@@ -82,8 +82,8 @@ impl Gateway {
         claim_bytes_max: Option<usize>,
     ) -> Result<(Client, Arc<TopicMemory>), Error> {
         let reader = Arc::new(TopicMemory::open(&self.connection_of(&caller), claim_bytes_max, time / 2).await?);
-        let agent =
-            GatewayRelay { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
+        let gateway = Self { admits_values: false, ..self.clone() };
+        let agent = GatewayRelay { gateway, caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
         Ok((Client::relayed(agent, time), reader))
     }
 
@@ -103,6 +103,7 @@ impl Gateway {
         let first = Ok((None, subscriber.position().to_string()));
         let rest = stream::try_unfold(Subscription { subscriber, reader, ended }, |mut open| async move {
             let received = open.next().await?;
+            open.reader.release_reservation();
             Ok(Some(((received, open.subscriber.position().to_string()), open)))
         });
         Ok(stream::iter([first]).chain(rest).boxed())
@@ -246,8 +247,11 @@ impl GatewayRelay {
         let answer = match call {
             // Bypass the metrics. Most long polls end by being dropped, which would count as a failure.
             Operation::AwaitMessages(_) => {
-                let wait = Route::new(&gateway.shared, &gateway.long_polls, time, gateway.is_local_only)
-                    .call(&self.caller, call);
+                let wait = Route::new(&gateway.shared, &gateway.long_polls, time, gateway.is_local_only).call(
+                    &self.caller,
+                    call,
+                    false,
+                );
                 closing.run_until_cancelled(wait).await.unwrap_or_else(|| Err(stopping()))
             }
             // Stop a waiting claim at shutdown. A claim that already has its offsets still reads their messages.
@@ -310,8 +314,10 @@ impl Relay for GatewayRelay {
             // The last quarter of the time is for reading again after a wait for memory.
             let read = || self.call_with_retries(&call, end.duration_since(Instant::now()).max(time / 4));
             let Some(reader) = &self.reader else { return Ok(read().await?.0) };
-            // A reader that waits for new messages has dropped what it read only to verify its position.
-            if matches!(call, Operation::AwaitMessages(_)) {
+            // By the time a reader waits for messages or claims some, it has dropped all that it read before.
+            if matches!(&call, Operation::AwaitMessages(_))
+                || matches!(&call, Operation::Execute(request) if is_claim(request))
+            {
                 reader.release();
             }
             reader.read(end - time / 4, read).await

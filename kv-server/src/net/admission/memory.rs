@@ -67,7 +67,8 @@ pub(crate) struct PortMemory {
 pub(super) struct Census {
     pub(super) stalled: Ledger,
     expires: u64,
-    /// When a demand was last admitted although memory was scarce.
+    /// When a new scan last got its turn in an overdraft, and when a demand last got an overdraft out of turn.
+    pub(super) last_scan_turn: u64,
     pub(super) last_overdraft: u64,
 }
 

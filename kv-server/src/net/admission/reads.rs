@@ -31,17 +31,22 @@ pub(crate) struct ScanMemory {
     /// The entries that were fetched but not returned yet.
     buffered: Permit,
     /// The reservation with which the scan was admitted. It is released once the scan has reached its full size.
-    expected: Option<Permit>,
+    admitted: Option<Permit>,
+    /// How much the scan is expected to hold after its next round. It is 0 until the scan has been admitted.
+    expected_bytes: usize,
     pages: usize,
 }
 
 impl ScanMemory {
     pub(crate) fn new(connection: &Arc<ConnectionState>) -> Self {
-        Self { buffered: connection.charge(Resource::BufferedScans, 0), expected: None, pages: 0 }
+        Self { buffered: connection.charge(Resource::BufferedScans, 0), admitted: None, expected_bytes: 0, pages: 0 }
     }
 
-    pub(crate) fn connection(&self) -> &Arc<ConnectionState> {
-        self.buffered.connection()
+    /// Returns an empty charge for a page that is about to be fetched. The pages of the first round can still be
+    /// dropped, so they don't count towards the limit.
+    pub(crate) fn page_charge(&self) -> Permit {
+        let resource = if self.expected_bytes == 0 { Resource::ReservedScans } else { Resource::BufferedScans };
+        self.buffered.connection().charge(resource, 0)
     }
 
     /// Returns a future that runs `round` once there is memory for the pages that it fetches.
@@ -49,51 +54,48 @@ impl ScanMemory {
         &self,
         round: F,
     ) -> impl Future<Output = Result<T, Error>> + use<T, F> {
-        let reservation = self.connection().admit(Demand::Fetch);
+        let expected_bytes = self.expected_bytes.saturating_sub(self.admitted.as_ref().map_or(0, Permit::amount));
+        let reservation = self.buffered.connection().admit(Demand::Fetch { expected_bytes });
         async move {
             let mut round = pin!(round);
             let reservation = reservation.await?;
-            let early = timeout(ROUND_RESERVATION_MAX, &mut round).await;
-            drop(reservation);
-            match early {
-                Ok(result) => result,
-                Err(_) => round.await,
+            if let Ok(result) = timeout(ROUND_RESERVATION_MAX, &mut round).await {
+                return result;
             }
+            drop(reservation);
+            round.await
         }
     }
 
-    /// Takes over the charge for fetched entries.
-    pub(crate) fn buffer(&mut self, fetched: Permit) {
-        let bytes = self.buffered.amount() + fetched.amount();
-        drop(fetched);
-        self.buffered.set(bytes);
-    }
-
-    /// Releases the charge for the page of `bytes` bytes that a round has produced, which may be empty.
+    /// Records that a round has fetched `fetched_bytes`, and produced a page of `page_bytes`, which may be empty.
     ///
     /// After the first round, fails if there is no room for the scan. The caller must then drop all entries, pass the
     /// error to [`Self::wait_to_restart`], and start over.
-    pub(crate) fn take_page(&mut self, bytes: usize, is_last: bool) -> Result<(), Demand> {
-        let held = self.buffered.amount();
-        if self.pages == 0 && self.expected.is_none() {
-            let grown = if bytes == 0 { SCAN_BYTES } else { SCAN_BYTES.min(SCAN_GROWTH_FACTOR * held) };
-            let demand = Demand::Scan(if is_last { held } else { held.max(grown) });
-            self.buffered.set(0);
-            self.expected = Some(self.connection().try_admit(demand).ok_or(demand)?);
+    pub(crate) fn finish_round(
+        &mut self,
+        fetched_bytes: usize,
+        page_bytes: usize,
+        is_last: bool,
+    ) -> Result<(), Demand> {
+        let held = self.buffered.amount() + fetched_bytes;
+        let grown = if page_bytes == 0 { SCAN_BYTES } else { SCAN_BYTES.min(SCAN_GROWTH_FACTOR * held) };
+        if std::mem::replace(&mut self.expected_bytes, grown) == 0 {
+            let demand = Demand::Scan { bytes: if is_last { held } else { held.max(grown) }, is_complete: is_last };
+            self.admitted = Some(self.buffered.connection().try_admit(demand).ok_or(demand)?);
         }
 
-        self.buffered.set(held.saturating_sub(bytes));
-        self.pages += usize::from(bytes > 0);
+        self.buffered.set(held.saturating_sub(page_bytes));
+        self.pages += usize::from(page_bytes > 0);
         if is_last || self.pages > 1 {
-            self.expected = None;
+            self.admitted = None;
         }
         Ok(())
     }
 
-    /// Waits until the `demand` with which [`Self::take_page`] failed is admitted.
+    /// Waits until the `demand` with which [`Self::finish_round`] failed is admitted.
     pub(crate) async fn wait_to_restart(&mut self, demand: Demand) -> Result<(), Error> {
-        let admitted = timeout(DEADLINE_MAX, self.connection().admit(demand)).await;
-        self.expected = Some(admitted.map_err(|_| no_memory_for_value())??);
+        let admitted = timeout(DEADLINE_MAX, self.buffered.connection().admit(demand)).await;
+        self.admitted = Some(admitted.map_err(|_| no_memory_for_value())??);
         Ok(())
     }
 }
@@ -179,6 +181,11 @@ impl TopicMemory {
         reserved.set(reserved.amount().saturating_sub(bytes));
         buffered.set(buffered.amount() + bytes);
         true
+    }
+
+    /// Releases the reservation for a message's encoded copy, once that copy is about to be charged as unsent.
+    pub(crate) fn release_reservation(&self) {
+        lock(&self.held).1.set(0);
     }
 
     /// Releases the memory of all messages that were read so far.

@@ -1,8 +1,8 @@
 //! The limits on slots and memory, and the decision on each kind of demand.
 //!
-//! A demand for memory must pass two checks. Its connection must be within its *share*, which keeps any one client from
-//! taking the node beyond three quarters of the limit. And the node must have [room](PortMemory::has_room), which keeps
-//! all clients together below the limit.
+//! A demand for memory must pass two checks. Its connection must be within its *share*, which keeps any one client's
+//! large responses from taking the node beyond three quarters of the limit. And the node must have
+//! [room](PortMemory::has_room), which keeps all clients together below the limit.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::net::http2::{CALLS_MIN, streaming_calls_max};
 
 /// Responses smaller than this never wait for memory, since the call itself already uses about as much.
 pub(crate) const SMALL_VALUE_BYTES: usize = 4 * 1024;
-/// A connection has a backlog once this many bytes of its unary responses are unsent.
+/// Minimum size of a large response, and of a backlog of unsent responses.
 pub(super) const BACKLOG_BYTES: usize = 64 * 1024;
 /// Memory that a scan fetches in one round, and that it holds while it is paused: a page, and entries for the next one.
 pub(super) const SCAN_BYTES: usize = 2 * PAGE_BYTES_MAX;
@@ -45,6 +45,7 @@ const DISCARDS_MAX: usize = 4_096;
 pub(super) const QUEUE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const STREAMS: &[Resource] = &[Streams, ExtraStreams, ExtraWatches];
+const FEEDS: &[Resource] = &[UnsentFeeds, BufferedFeeds, ReservedFeeds];
 
 /// Returns the overload error for a read that is rejected because there is no memory for its response.
 pub(crate) fn no_memory_for_value() -> Error {
@@ -62,15 +63,14 @@ pub(crate) fn no_memory_for_request() -> Error {
     )
 }
 
-/// How long a demand keeps its memory.
+/// What memory is needed for, which determines how long it will be held.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Tenure {
-    /// Until one response is sent.
+enum Purpose {
     Response,
-    /// For one round of a running scan, which can only free its buffers by making progress.
+    Feed,
+    NewScan,
+    /// The next round of a running scan, which can only free its buffers by making progress.
     Round,
-    /// For a buffer that may need further admissions before it is freed.
-    Buffer,
 }
 
 impl ConnectionState {
@@ -79,9 +79,11 @@ impl ConnectionState {
         let (own, port) = (&self.ledger, &self.port);
         let limit = port.bytes_max();
         let slot = |ledger: &Ledger, resource, max| (ledger.get(resource) < max).then_some((resource, 1));
-        let admits_stream = |bytes, held, headroom| {
-            let is_within_share = held < STREAM_SHARE_BYTES_MIN || port.is_below_shares(headroom);
-            bytes < SMALL_VALUE_BYTES || (is_within_share && port.has_room(bytes, Tenure::Buffer))
+        // A stream's smaller responses may go beyond the share for large ones, to get past its paused siblings.
+        let admits_stream = |bytes, held, has_share_for_large: bool, purpose| {
+            let has_share =
+                if bytes < BACKLOG_BYTES { port.ledger.used() + bytes <= limit / 8 * 7 } else { has_share_for_large };
+            bytes < SMALL_VALUE_BYTES || ((held < STREAM_SHARE_BYTES_MIN || has_share) && port.has_room(bytes, purpose))
         };
 
         match demand {
@@ -105,19 +107,27 @@ impl ConnectionState {
             Demand::Value(bytes) => {
                 port.admits_value(bytes, own.sum(&[UnsentReplies, ReservedValues])).then_some((ReservedValues, bytes))
             }
+            // A stalled client may need this message before it resumes its other feeds, for example to merge them.
             Demand::Feed(bytes) => {
-                let held = own.sum(&[UnsentFeeds, BufferedFeeds, ReservedFeeds]);
-                admits_stream(bytes, held, bytes).then_some((ReservedFeeds, bytes))
+                let eighths = if self.stalled_for() >= STALL_TIMEOUT { 7 } else { 6 };
+                let has_share = port.ledger.used() + own.get(ReservedFeeds) + bytes <= limit / 8 * eighths;
+                admits_stream(bytes, own.sum(FEEDS), has_share, Purpose::Feed).then_some((ReservedFeeds, bytes))
             }
-            // Large scans stop an eighth earlier than feeds, so that they leave room for the connection's other
-            // streams.
-            Demand::Scan(bytes) => {
+            // Scans stop an eighth earlier than feeds, so that they leave room for the connection's other streams.
+            Demand::Scan { bytes, is_complete } => {
                 let held = own.sum(&[UnsentScans, BufferedScans, ReservedScans]);
-                let headroom = if bytes < BACKLOG_BYTES { bytes } else { held.min(limit / 8) };
-                admits_stream(bytes, held, headroom).then_some((ReservedScans, bytes))
+                let has_share = port.is_below_shares(held.min(limit / 8));
+                let purpose = if is_complete { Purpose::Response } else { Purpose::NewScan };
+                admits_stream(bytes, held, has_share, purpose).then_some((ReservedScans, bytes))
             }
-            Demand::Fetch => (port.ledger.get(ReservedFetches) < limit / 2 && port.has_room(SCAN_BYTES, Tenure::Round))
-                .then_some((ReservedFetches, SCAN_BYTES)),
+            // While memory is scarce, scans fetch one at a time, and only need room for what they haven't reserved.
+            Demand::Fetch { expected_bytes } => {
+                let has_room = match port.ledger.get(ReservedFetches) {
+                    0 => expected_bytes == 0 || port.has_room(expected_bytes, Purpose::Round),
+                    fetching => fetching < limit / 2 && port.has_room(SCAN_BYTES, Purpose::Round),
+                };
+                has_room.then_some((ReservedFetches, SCAN_BYTES))
+            }
         }
     }
 
@@ -202,7 +212,7 @@ impl PortMemory {
             return true;
         }
         if unsent_bytes < BACKLOG_BYTES {
-            self.has_room(bytes, Tenure::Response)
+            self.has_room(bytes, Purpose::Response)
         } else {
             self.is_below_shares(unsent_bytes + bytes)
         }
@@ -212,7 +222,7 @@ impl PortMemory {
     /// Its client asks all shards at once, so it gets one page at a time while half of the limit is in use.
     pub(crate) fn admits_page(&self, bytes: usize, unsent_bytes: usize) -> bool {
         let is_within_share = unsent_bytes < PAGE_BYTES_MAX / 2 || self.bytes() + bytes <= self.bytes_max() / 2;
-        bytes < BACKLOG_BYTES || (is_within_share && self.has_room(bytes, Tenure::Response))
+        bytes < BACKLOG_BYTES || (is_within_share && self.has_room(bytes, Purpose::Response))
     }
 
     /// Checks whether `bytes` more would stay within the memory that clients with a backlog may use.
@@ -220,14 +230,23 @@ impl PortMemory {
         self.ledger.committed() + bytes <= self.bytes_max() / 4 * 3
     }
 
-    /// Checks whether the node has room for `bytes` more. The last eighth of the limit is kept for what can't wait, and
-    /// running scans may use half of that.
+    /// Checks whether the node has room for `bytes` more.
+    ///
+    /// Part of the limit is kept free for what can't wait. Large responses of any one kind stop an eighth below the
+    /// limit. But scans may stay there for long, so smaller responses, and a few large ones of other kinds, may go on.
     ///
     /// Stalled connections may never free their memory, so two kinds of overdraft keep the others going. An overdraft
     /// may exceed the limit, but only by as much as stalled connections hold, and one of those is then closed.
-    fn has_room(&self, bytes: usize, tenure: Tenure) -> bool {
+    fn has_room(&self, bytes: usize, purpose: Purpose) -> bool {
         let limit = self.bytes_max();
-        let watermark = limit - if tenure == Tenure::Round { limit / 16 } else { limit / 8 };
+        let extra_slack = match purpose {
+            _ if bytes < BACKLOG_BYTES => 0,
+            Purpose::Response => self.ledger.sum(&[UnsentReplies, Queued, ReservedValues]),
+            Purpose::Feed => self.ledger.sum(FEEDS),
+            Purpose::Round => limit / 32,
+            Purpose::NewScan => limit,
+        };
+        let watermark = limit - (limit / 32 + extra_slack).min(limit / 8);
         let needed = self.ledger.committed() + bytes;
         if needed <= watermark {
             return true;
@@ -236,18 +255,23 @@ impl PortMemory {
         // Clients that read always have an eighth of the limit to take turns in. Only a new buffer waits for buffers.
         let mut census = self.census();
         let busy = |resources: &[Resource]| self.ledger.sum(resources).saturating_sub(census.stalled.sum(resources));
-        let buffers = if tenure == Tenure::Buffer { busy(BUFFERED) + busy(&[ReservedScans, ReservedFeeds]) } else { 0 };
+        let is_new_buffer = matches!(purpose, Purpose::Feed | Purpose::NewScan);
+        let buffers = if is_new_buffer { busy(BUFFERED) + busy(&[ReservedScans, ReservedFeeds]) } else { 0 };
         let reading = busy(UNSENT) + self.ledger.sum(&[ReservedValues, ReservedFetches]);
-        let is_quiet = reading + buffers + bytes.min(limit / 16) <= limit / 8;
+        if reading + buffers + bytes.min(limit / 16) <= limit / 8 {
+            census.last_scan_turn = if purpose == Purpose::NewScan { self.now() } else { census.last_scan_turn };
+            return true;
+        }
 
         // Slow readers may occupy that eighth for long. So admit an occasional demand that only the stalled keep out.
-        let interval = if needed <= limit { RECHECK_INTERVAL } else { STALL_TIMEOUT };
+        // It must not exceed the limit while scans are taking turns, because their stalled clients may be waiting.
         let is_due = needed.saturating_sub(census.stalled.committed()) <= watermark
-            && self.time_since(census.last_overdraft) >= interval;
-
-        if is_quiet || is_due {
+            && self.ledger.get(ReservedValues) == 0
+            && self.time_since(census.last_overdraft) >= RECHECK_INTERVAL
+            && (needed <= limit || self.time_since(census.last_scan_turn) >= STALL_TIMEOUT);
+        if is_due {
             census.last_overdraft = self.now();
         }
-        is_quiet || is_due
+        is_due
     }
 }

@@ -145,6 +145,8 @@ mod tests {
         telemetry::metrics::UnreadCounters,
     };
 
+    const FETCH: Demand = Demand::Fetch { expected_bytes: 0 };
+
     fn port() -> Arc<PortMemory> {
         PortMemory::new(UNREAD_BYTES_MIN, UnreadCounters::unregistered())
     }
@@ -193,7 +195,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_release_wakes_the_first_waiter_that_is_not_cancelled() {
-        for demand in [Demand::Write, Demand::Value(1 << 20), Demand::Fetch] {
+        for demand in [Demand::Write, Demand::Value(1 << 20), FETCH] {
             let connection = ConnectionState::open(&port(), None);
             let mut taken = take_all(&connection, demand, 0);
             let [cancelled, first, mut second] = [(); 3].map(|()| connection.admit(demand));
@@ -213,9 +215,9 @@ mod tests {
     async fn many_waiters_of_one_connection_delay_another_by_one_turn() {
         let port = port();
         let [greedy, other] = [(); 2].map(|()| ConnectionState::open(&port, None));
-        let mut taken = take_all(&greedy, Demand::Fetch, 0);
-        let _never_polled: Vec<_> = (0..50).map(|_| greedy.admit(Demand::Fetch)).collect();
-        let waiting = other.admit(Demand::Fetch);
+        let mut taken = take_all(&greedy, FETCH, 0);
+        let _never_polled: Vec<_> = (0..50).map(|_| greedy.admit(FETCH)).collect();
+        let waiting = other.admit(FETCH);
         taken.truncate(taken.len() - 2);
         assert!(timeout(RECHECK_INTERVAL / 2, waiting).await.is_ok());
     }

@@ -15,8 +15,7 @@ use super::{
 use crate::{
     net::{
         admission::{
-            ConnectionState, Demand, OpenCall, PortMemory, Resource, ScanMemory, TopicMemory, ledger::Ledger,
-            tests::watch_data,
+            ConnectionState, Demand, OpenCall, PortMemory, ScanMemory, TopicMemory, ledger::Ledger, tests::watch_data,
         },
         replies::mailbox::{Backlog, Mailbox, MailboxItem, WatchLimits},
     },
@@ -60,8 +59,8 @@ impl Node {
         ConnectionState::open(&self.memory, None)
     }
 
-    /// Describes what is still held, if anything.
-    pub(super) fn leak(&self) -> Option<String> {
+    /// Describes what the connections hold, if anything.
+    pub(super) fn held(&self) -> Option<String> {
         Some(format!("{:?}", self.memory.ledger)).filter(|held| *held != format!("{:?}", Ledger::default()))
     }
 
@@ -94,6 +93,7 @@ impl Node {
                 for _message_and_predecessor in 0..2 {
                     memory.read(Instant::now(), || read_from_shard(bytes)).await?;
                 }
+                memory.release_reservation();
                 link.send(open.streaming(false).hold(zeros(bytes)), reader).await;
             }
             Call::Watch(bytes) => {
@@ -138,8 +138,8 @@ async fn scan(link: &Link, call: &OpenCall, mut entries: usize, bytes: usize, re
         let next = async {
             loop {
                 memory.fetch(read_from_shard(fetched_bytes)).await?;
-                memory.buffer(link.connection.charge(Resource::BufferedScans, fetched_bytes));
-                match memory.take_page(page_bytes, count == entries) {
+                memory.page_charge().set(fetched_bytes);
+                match memory.finish_round(fetched_bytes, page_bytes, count == entries) {
                     Ok(()) => return Ok::<_, Error>(call.hold(zeros(page_bytes))),
                     Err(demand) => memory.wait_to_restart(demand).await?,
                 }

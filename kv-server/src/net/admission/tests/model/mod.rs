@@ -44,6 +44,8 @@ enum Behaviour {
     Nested,
     /// Pauses a long scan for [`PAUSE`].
     Paused,
+    /// Pauses a long scan for [`PAUSE`], but keeps making small calls.
+    Busy,
     /// Makes many calls at once, and cancels each at a random time.
     Cancelling,
     /// Makes many calls at once, and reads nothing.
@@ -84,7 +86,7 @@ impl Model {
         let result = timeout(DEADLINE, self.node.run(link, call, &Reader::reading())).await;
         let was_ordinary = self.last_pressure.borrow().is_none_or(|last| last < began);
         if !matches!(result, Ok(Ok(()))) {
-            self.report(format!("{behaviour:?}: {call:?} was not served: {result:?}"));
+            self.report(format!("{behaviour:?}: {call:?} was not served: {result:?}; held: {:?}", self.node.held()));
         } else if was_ordinary && began.elapsed() > PROMPT {
             self.report(format!("{behaviour:?}: {call:?} was delayed by {:?}", began.elapsed()));
         }
@@ -108,9 +110,15 @@ impl Model {
                     self.report(format!("Bursting: {:?} was refused: {error}", calls[0]));
                 }
             }
-            Behaviour::Nested | Behaviour::Paused => {
+            Behaviour::Nested | Behaviour::Paused | Behaviour::Busy => {
                 let meanwhile = async {
-                    sleep(if behaviour == Behaviour::Nested { 2 * DEADLINE } else { PAUSE }).await;
+                    let end = Instant::now() + if behaviour == Behaviour::Nested { 2 * DEADLINE } else { PAUSE };
+                    while Instant::now() < end {
+                        if behaviour == Behaviour::Busy {
+                            self.expect_prompt(link, Call::Get(100), behaviour).await;
+                        }
+                        sleep(Duration::from_millis(500)).await;
+                    }
                     one_by_one().await;
                     paused.resume();
                 };
@@ -189,7 +197,7 @@ fn run(limit_bytes: usize, clients: Vec<Client>, random: &mut Rng) -> (Vec<Strin
         }
 
         sleep(DEADLINE).await;
-        if let Some(leak) = model.node.leak() {
+        if let Some(leak) = model.node.held() {
             model.report(format!("not returned: {leak}"));
         }
         let disconnected = model.links.take().iter().filter(|link| link.connection.is_aborted()).count();
@@ -201,6 +209,7 @@ fn random_clients(random: &mut Rng) -> Vec<Client> {
     let mut clients = Vec::new();
     for (behaviour, clients_max, calls) in [
         (Behaviour::Paused, 16, 0..=0),
+        (Behaviour::Busy, 4, 0..=0),
         (Behaviour::Nested, 8, 1..=3),
         (Behaviour::Flooding, 2, 10..=100),
         (Behaviour::Bursting, 2, 10..=40),
@@ -241,6 +250,17 @@ fn paused_scans_do_not_stop_other_clients() {
     let mut clients = pausing_clients(Behaviour::Paused, &[]);
     let calls = [8 * KIB, MIB].map(|bytes| [Call::Claim, Call::Get, Call::Watch].map(|call| call(bytes)));
     clients.push((10_000, Behaviour::WellBehaved, [calls.as_flattened(), &[SHORT_SCAN, LONG_SCAN]].concat()));
+    assert_eq!(run(32 * MIB, clients, &mut Rng::with_seed(0)), (Vec::new(), 0));
+}
+
+#[test]
+fn scans_of_clients_that_keep_reading_leave_room_for_single_responses() {
+    let mut clients = pausing_clients(Behaviour::Busy, &[]);
+    clients.extend(pausing_clients(Behaviour::Busy, &[]));
+    let scan = |entries, bytes| Call::Scan { entries, bytes, is_snapshot: false };
+    let feeds = [Call::Claim, Call::Watch, Call::Subscription].map(|call| call(100 * KIB));
+    let others = [SHORT_SCAN, scan(200, 20), scan(1, 100 * KIB), Call::Get(MIB)];
+    clients.push((10_000, Behaviour::WellBehaved, [&feeds[..], &others].concat()));
     assert_eq!(run(32 * MIB, clients, &mut Rng::with_seed(0)), (Vec::new(), 0));
 }
 
