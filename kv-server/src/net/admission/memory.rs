@@ -67,8 +67,9 @@ pub(crate) struct PortMemory {
 pub(super) struct Census {
     pub(super) stalled: Ledger,
     expires: u64,
-    /// When a new scan last got its turn in an overdraft, and when a demand last got an overdraft out of turn.
-    pub(super) last_scan_turn: u64,
+    /// When a large demand of each purpose last got its turn while memory was scarce.
+    pub(super) last_turns: [u64; 4],
+    /// When a demand was last admitted out of turn.
     pub(super) last_overdraft: u64,
 }
 

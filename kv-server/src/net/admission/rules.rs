@@ -252,23 +252,25 @@ impl PortMemory {
             return true;
         }
 
-        // Clients that read always have an eighth of the limit to take turns in. Only a new buffer waits for buffers.
-        let mut census = self.census();
+        // Clients that read take turns in an eighth of the limit, or one at a time if less than that is free. Only a
+        // new buffer waits for other buffers.
+        let census = &mut *self.census();
         let busy = |resources: &[Resource]| self.ledger.sum(resources).saturating_sub(census.stalled.sum(resources));
         let is_new_buffer = matches!(purpose, Purpose::Feed | Purpose::NewScan);
         let buffers = if is_new_buffer { busy(BUFFERED) + busy(&[ReservedScans, ReservedFeeds]) } else { 0 };
-        let reading = busy(UNSENT) + self.ledger.sum(&[ReservedValues, ReservedFetches]);
-        if reading + buffers + bytes.min(limit / 16) <= limit / 8 {
-            census.last_scan_turn = if purpose == Purpose::NewScan { self.now() } else { census.last_scan_turn };
+        let busy = busy(UNSENT) + buffers + self.ledger.sum(&[ReservedValues, ReservedFetches]);
+        let last_turn = &mut census.last_turns[purpose as usize];
+        if busy < BACKLOG_BYTES || (needed <= limit - limit / 32 && busy + bytes.min(limit / 16) <= limit / 8) {
+            *last_turn = if bytes < BACKLOG_BYTES { *last_turn } else { self.now() };
             return true;
         }
 
         // Slow readers may occupy that eighth for long. So admit an occasional demand that only the stalled keep out.
-        // It must not exceed the limit while scans are taking turns, because their stalled clients may be waiting.
+        // It must not exceed the limit while its kind is taking turns, because the stalled may be waiting for theirs.
         let is_due = needed.saturating_sub(census.stalled.committed()) <= watermark
             && self.ledger.get(ReservedValues) == 0
             && self.time_since(census.last_overdraft) >= RECHECK_INTERVAL
-            && (needed <= limit || self.time_since(census.last_scan_turn) >= STALL_TIMEOUT);
+            && (needed <= limit || self.time_since(*last_turn) >= STALL_TIMEOUT);
         if is_due {
             census.last_overdraft = self.now();
         }

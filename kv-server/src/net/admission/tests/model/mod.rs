@@ -271,6 +271,12 @@ fn nested_scans_do_not_wait_for_each_other() {
 }
 
 #[test]
+fn gets_within_scans_take_turns_in_what_is_left() {
+    let clients = vec![(0, Behaviour::Nested, vec![Call::Get(MIB); 2]); 68];
+    assert_eq!(run(128 * MIB, clients, &mut Rng::with_seed(0)), (Vec::new(), 0));
+}
+
+#[test]
 fn readers_that_want_several_times_the_memory_take_turns() {
     for call in [Call::Get(MIB), LONG_SCAN, Call::Claim(MIB), Call::Watch(MIB), Call::Subscription(MIB)] {
         let clients = vec![(0, Behaviour::Bursting, vec![call; 2]); 50];
