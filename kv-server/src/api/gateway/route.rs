@@ -239,7 +239,7 @@ impl<'a> Route<'a> {
 }
 
 /// Executes a get, for which the callback `get` makes one attempt with the given deadline. If `connection` is given and
-/// has no room for the value, drops the value, waits for a reservation, and retries.
+/// has no memory for the value, drops the value, waits for a reservation, and retries.
 pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Result, Error>>>(
     connection: Option<&Arc<ConnectionState>>,
     mut deadline: Time,
@@ -281,7 +281,7 @@ fn bytes_to_wait_for(
 ) -> Option<usize> {
     match result {
         Ok(answer) => Some(read_bytes(answer))
-            .filter(|bytes| *bytes > reserved_bytes && !connection.has_room(Demand::Value(*bytes))),
+            .filter(|bytes| *bytes > reserved_bytes && !connection.has_capacity(Demand::Value(*bytes))),
         // The replica has too many values in flight and doesn't report this value's size, so assume the maximum.
         Err(error) if error.kind() == ErrorKind::Overloaded && error.retry_after_ms() == Some(RETRY_IMMEDIATELY_MS) => {
             Some(VALUE_BYTES_MAX)

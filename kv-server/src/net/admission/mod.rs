@@ -15,7 +15,7 @@
 //! read again later, so if such results exceed the limit with no stalled connection left, their connection is closed.
 //!
 //! A request states a [`Demand`] to [`ConnectionState::admit`], and holds the resulting [`Permit`] for as long as it
-//! uses the resource. The size of a response is only known once it has been read. So a response without room is
+//! uses the resource. The size of a response is only known once it has been read. So a response that does not fit is
 //! dropped, and read again once memory has been reserved for it.
 //!
 //! * [`rules`] holds every limit, and decides on a demand. [`waiters`] queues the demands that must wait.
@@ -107,7 +107,7 @@ impl ConnectionState {
     }
 
     /// Returns whether `demand` would be admitted immediately, for a response that is sent without further delay.
-    pub(crate) fn has_room(&self, demand: Demand) -> bool {
+    pub(crate) fn has_capacity(&self, demand: Demand) -> bool {
         self.grant(demand).is_some()
     }
 }

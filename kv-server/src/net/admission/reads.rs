@@ -69,7 +69,7 @@ impl ScanMemory {
 
     /// Records that a round has fetched `fetched_bytes`, and produced a page of `page_bytes`, which may be empty.
     ///
-    /// After the first round, fails if there is no room for the scan. The caller must then drop all entries, pass the
+    /// After the first round, fails if there is no memory for the scan. The caller must then drop all entries, pass the
     /// error to [`Self::wait_to_restart`], and start over.
     pub(crate) fn finish_round(
         &mut self,
@@ -105,10 +105,15 @@ pub(crate) struct TopicMemory {
     slot: Permit,
     /// The maximum size of a claim's messages, or `None` for a subscription.
     claim_bytes_max: Option<usize>,
-    /// The messages that were read, and the reservation for further ones.
-    held: Mutex<(Permit, Permit)>,
+    held: Mutex<HeldMessages>,
     /// Lets only one of the concurrent reads wait for memory. The others use its reservation.
     waiting: tokio::sync::Mutex<()>,
+}
+
+/// The messages that were read, and the reservation for further ones.
+struct HeldMessages {
+    buffered: Permit,
+    reserved: Permit,
 }
 
 impl TopicMemory {
@@ -120,8 +125,8 @@ impl TopicMemory {
     ) -> Result<Self, Error> {
         let slot = timeout(wait_max, connection.admit(Demand::TopicReader)).await;
         let slot = slot.map_err(|_| connection.no_slot(Demand::TopicReader))??;
-        let held =
-            Mutex::new((connection.charge(Resource::BufferedFeeds, 0), connection.charge(Resource::ReservedFeeds, 0)));
+        let buffered = connection.charge(Resource::BufferedFeeds, 0);
+        let held = Mutex::new(HeldMessages { buffered, reserved: connection.charge(Resource::ReservedFeeds, 0) });
         Ok(Self { slot, claim_bytes_max, held, waiting: tokio::sync::Mutex::default() })
     }
 
@@ -131,9 +136,9 @@ impl TopicMemory {
         port.bytes_max() / READ_AHEAD_DIVISOR / port.held(Resource::TopicReaders)
     }
 
-    /// Calls `read`, which returns an answer and the size of its messages, until there is room to keep them.
+    /// Calls `read`, which returns an answer and the size of its messages, until there is memory to keep them.
     ///
-    /// A claim fails if it finds no room by `deadline`, or while it holds other messages. If the node closed its
+    /// A claim fails if it gets no memory by `deadline`, or while it holds other messages. If the node closed its
     /// connection instead, the messages would use up a delivery attempt without being seen.
     pub(crate) async fn read<T, F: Future<Output = Result<(T, usize), Error>>>(
         &self,
@@ -152,23 +157,23 @@ impl TopicMemory {
 
             let _turn = self.waiting.lock().await;
             let reserved = match self.claim_bytes_max {
-                _ if lock(&self.held).1.amount() >= bytes => continue,
-                None if lock(&self.held).0.amount() >= SMALL_VALUE_BYTES => continue,
+                _ if lock(&self.held).reserved.amount() >= bytes => continue,
+                None if lock(&self.held).buffered.amount() >= SMALL_VALUE_BYTES => continue,
                 None => connection.admit(Demand::Feed(SUBSCRIPTION_COPIES * bytes)).await,
-                Some(_) if lock(&self.held).0.amount() >= SMALL_VALUE_BYTES => Err(claim_again()),
+                Some(_) if lock(&self.held).buffered.amount() >= SMALL_VALUE_BYTES => Err(claim_again()),
                 Some(bytes_max) => {
                     let admitted = timeout_at(deadline, connection.admit(Demand::Feed(bytes_max))).await;
                     admitted.map_err(|_| claim_again())?
                 }
             };
-            lock(&self.held).1 = reserved?;
+            lock(&self.held).reserved = reserved?;
         }
     }
 
-    /// Charges `bytes` of messages if there is room for them. A subscription always completes a batch that it has
+    /// Charges `bytes` of messages if there is memory for them. A subscription always completes a batch that it has
     /// begun, which [`Self::read_ahead_bytes`] bounds. A few bytes of metadata don't count as a beginning.
     fn keep(&self, bytes: usize) -> bool {
-        let (buffered, reserved) = &mut *lock(&self.held);
+        let HeldMessages { buffered, reserved } = &mut *lock(&self.held);
         let is_subscription = self.claim_bytes_max.is_none();
         if reserved.amount() < bytes {
             let copies = if is_subscription { SUBSCRIPTION_COPIES } else { 1 };
@@ -185,12 +190,12 @@ impl TopicMemory {
 
     /// Releases the reservation for a message's encoded copy, once that copy is about to be charged as unsent.
     pub(crate) fn release_reservation(&self) {
-        lock(&self.held).1.set(0);
+        lock(&self.held).reserved.set(0);
     }
 
     /// Releases the memory of all messages that were read so far.
     pub(crate) fn release(&self) {
-        let (buffered, reserved) = &mut *lock(&self.held);
+        let HeldMessages { buffered, reserved } = &mut *lock(&self.held);
         buffered.set(0);
         reserved.set(0);
     }

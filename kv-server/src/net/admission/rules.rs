@@ -2,7 +2,7 @@
 //!
 //! A demand for memory must pass two checks. Its connection must be within its *share*, which keeps any one client's
 //! large responses from taking the node beyond three quarters of the limit. And the node must have
-//! [room](PortMemory::has_room), which keeps all clients together below the limit.
+//! [capacity](PortMemory::has_capacity), which keeps all clients together below the limit.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -83,7 +83,8 @@ impl ConnectionState {
         let admits_stream = |bytes, held, has_share_for_large: bool, purpose| {
             let has_share =
                 if bytes < BACKLOG_BYTES { port.ledger.used() + bytes <= limit / 8 * 7 } else { has_share_for_large };
-            bytes < SMALL_VALUE_BYTES || ((held < STREAM_SHARE_BYTES_MIN || has_share) && port.has_room(bytes, purpose))
+            bytes < SMALL_VALUE_BYTES
+                || ((held < STREAM_SHARE_BYTES_MIN || has_share) && port.has_capacity(bytes, purpose))
         };
 
         match demand {
@@ -113,20 +114,20 @@ impl ConnectionState {
                 let has_share = port.ledger.used() + own.get(ReservedFeeds) + bytes <= limit / 8 * eighths;
                 admits_stream(bytes, own.sum(FEEDS), has_share, Purpose::Feed).then_some((ReservedFeeds, bytes))
             }
-            // Scans stop an eighth earlier than feeds, so that they leave room for the connection's other streams.
+            // Scans stop an eighth earlier than feeds, so that they leave memory for the connection's other streams.
             Demand::Scan { bytes, is_complete } => {
                 let held = own.sum(&[UnsentScans, BufferedScans, ReservedScans]);
                 let has_share = port.is_below_shares(held.min(limit / 8));
                 let purpose = if is_complete { Purpose::Response } else { Purpose::NewScan };
                 admits_stream(bytes, held, has_share, purpose).then_some((ReservedScans, bytes))
             }
-            // While memory is scarce, scans fetch one at a time, and only need room for what they haven't reserved.
+            // While memory is scarce, scans fetch one at a time, and only need capacity for what they haven't reserved.
             Demand::Fetch { expected_bytes } => {
-                let has_room = match port.ledger.get(ReservedFetches) {
-                    0 => expected_bytes == 0 || port.has_room(expected_bytes, Purpose::Round),
-                    fetching => fetching < limit / 2 && port.has_room(SCAN_BYTES, Purpose::Round),
+                let has_capacity = match port.ledger.get(ReservedFetches) {
+                    0 => expected_bytes == 0 || port.has_capacity(expected_bytes, Purpose::Round),
+                    fetching => fetching < limit / 2 && port.has_capacity(SCAN_BYTES, Purpose::Round),
                 };
-                has_room.then_some((ReservedFetches, SCAN_BYTES))
+                has_capacity.then_some((ReservedFetches, SCAN_BYTES))
             }
         }
     }
@@ -212,7 +213,7 @@ impl PortMemory {
             return true;
         }
         if unsent_bytes < BACKLOG_BYTES {
-            self.has_room(bytes, Purpose::Response)
+            self.has_capacity(bytes, Purpose::Response)
         } else {
             self.is_below_shares(unsent_bytes + bytes)
         }
@@ -222,7 +223,7 @@ impl PortMemory {
     /// Its client asks all shards at once, so it gets one page at a time while half of the limit is in use.
     pub(crate) fn admits_page(&self, bytes: usize, unsent_bytes: usize) -> bool {
         let is_within_share = unsent_bytes < PAGE_BYTES_MAX / 2 || self.bytes() + bytes <= self.bytes_max() / 2;
-        bytes < BACKLOG_BYTES || (is_within_share && self.has_room(bytes, Purpose::Response))
+        bytes < BACKLOG_BYTES || (is_within_share && self.has_capacity(bytes, Purpose::Response))
     }
 
     /// Checks whether `bytes` more would stay within the memory that clients with a backlog may use.
@@ -230,14 +231,15 @@ impl PortMemory {
         self.ledger.committed() + bytes <= self.bytes_max() / 4 * 3
     }
 
-    /// Checks whether the node has room for `bytes` more.
+    /// Checks whether the node has capacity for `bytes` more.
     ///
     /// Part of the limit is kept free for what can't wait. Large responses of any one kind stop an eighth below the
-    /// limit. But scans may stay there for long, so smaller responses, and a few large ones of other kinds, may go on.
+    /// limit. But scans may stay there for long, so smaller responses, and a few large ones of other kinds, may use
+    /// more.
     ///
     /// Stalled connections may never free their memory, so two kinds of overdraft keep the others going. An overdraft
     /// may exceed the limit, but only by as much as stalled connections hold, and one of those is then closed.
-    fn has_room(&self, bytes: usize, purpose: Purpose) -> bool {
+    fn has_capacity(&self, bytes: usize, purpose: Purpose) -> bool {
         let limit = self.bytes_max();
         let extra_slack = match purpose {
             _ if bytes < BACKLOG_BYTES => 0,

@@ -123,8 +123,8 @@ impl Backlog {
         Arc::new(Self { connection: Arc::clone(connection), bytes: AtomicUsize::new(0) })
     }
 
-    /// Charges a watch response of `bytes` bytes, for which memory may have been `reserved`. If there is no room, fails
-    /// with the number of bytes to reserve for the next attempt, which is 0 if only this backlog is full.
+    /// Charges a watch response of `bytes` bytes, for which memory may have been `reserved`. If there is no memory,
+    /// fails with the number of bytes to reserve for the next attempt, which is 0 if only this backlog is full.
     fn add(self: &Arc<Self>, bytes: usize, reserved: Option<Permit>) -> Result<BacklogCharge, usize> {
         let held = self.bytes.load(Ordering::Relaxed);
         if bytes > 0 && held >= BACKLOG_BYTES_MAX.min(self.connection.port_memory().bytes_max() / BACKLOG_DIVISOR) {
@@ -299,8 +299,8 @@ impl Poll {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// Waits until there is room for the response that was dropped, and returns the request to be resent.
-    pub(crate) async fn until_room(mut self: Box<Self>) -> Box<Self> {
+    /// Waits until there is memory for the response that was dropped, and returns the request to be resent.
+    pub(crate) async fn until_reserved(mut self: Box<Self>) -> Box<Self> {
         if self.needed_bytes > 0 {
             let demand = Demand::Feed(self.needed_bytes as usize);
             self.reserved = self.mailbox.backlog.connection.admit(demand).await.ok().map(Box::new);
@@ -401,7 +401,7 @@ mod tests {
         assert!(!connections.iter().any(|connection| connection.is_aborted()));
 
         let Some(MailboxItem::Retry(poll)) = mailboxes[19].take() else { panic!("the last change was not deferred") };
-        let mut deferred = std::pin::pin!(poll.until_room());
+        let mut deferred = std::pin::pin!(poll.until_reserved());
         assert!(tokio::time::timeout(std::time::Duration::from_secs(60), &mut deferred).await.is_err());
         drop(mailboxes[0].take());
         deferred.await.answer(Ok(Answer::Changes(Some(large_change()))));

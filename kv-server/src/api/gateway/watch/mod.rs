@@ -336,7 +336,7 @@ impl OpenWatch {
                     self.updates = self.driver.handle_response(&self.mailbox, watcher, id, result)?.into_iter();
                     self.memory_charge = Some(kept);
                 }
-                Some(MailboxItem::Retry(poll)) => self.polls_to_retry.push(Box::pin(poll.until_room())),
+                Some(MailboxItem::Retry(poll)) => self.polls_to_retry.push(Box::pin(poll.until_reserved())),
                 None => match watcher.progress() {
                     news if news.is_empty() => return Ok(None),
                     news => self.updates = news.into_iter(),

@@ -84,7 +84,7 @@ fn readers_with_a_backlog_leave_memory_for_the_next_one() {
     let mut admitted = || {
         let connection = ConnectionState::open(&memory, None);
         let before = held.len();
-        while connection.has_room(Demand::Value(MIB)) {
+        while connection.has_capacity(Demand::Value(MIB)) {
             held.push(connection.call(0).hold(Bytes::from(vec![0; MIB])));
         }
         held.len() - before
@@ -96,7 +96,7 @@ fn readers_with_a_backlog_leave_memory_for_the_next_one() {
 fn a_paused_stream_does_not_hold_up_the_gets_of_its_connection() {
     let connection = ConnectionState::open(&memory(16), None);
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 12 * MIB]));
-    assert!(connection.has_room(Demand::Value(MIB)));
+    assert!(connection.has_capacity(Demand::Value(MIB)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,5 +106,5 @@ async fn reserved_memory_never_closes_a_connection() {
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 15 * MIB / 2]));
     let _reservation = connection.admit(Demand::Value(MIB)).await.unwrap();
     assert!(!connection.is_aborted());
-    assert!(!ConnectionState::open(&memory, None).has_room(Demand::Value(MIB)));
+    assert!(!ConnectionState::open(&memory, None).has_capacity(Demand::Value(MIB)));
 }

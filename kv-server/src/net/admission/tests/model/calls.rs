@@ -76,7 +76,7 @@ impl Node {
         match call {
             Call::Get(bytes) => {
                 read_from_shard(bytes).await?;
-                if !connection.has_room(Demand::Value(bytes)) {
+                if !connection.has_capacity(Demand::Value(bytes)) {
                     let _reservation = connection.admit(Demand::Value(bytes)).await?;
                     read_from_shard(bytes).await?;
                 }
@@ -115,7 +115,7 @@ impl Node {
             read_from_shard(bytes).await?;
             poll.answer(Ok(Answer::Changes(Some(watch_data::change(bytes)))));
             match mailbox.take().unwrap() {
-                MailboxItem::Retry(deferred) => poll = deferred.until_room().await,
+                MailboxItem::Retry(deferred) => poll = deferred.until_reserved().await,
                 event => return Ok(event),
             }
         }

@@ -254,7 +254,7 @@ fn paused_scans_do_not_stop_other_clients() {
 }
 
 #[test]
-fn scans_of_clients_that_keep_reading_leave_room_for_single_responses() {
+fn scans_of_clients_that_keep_reading_leave_memory_for_single_responses() {
     let mut clients = pausing_clients(Behaviour::Busy, &[]);
     clients.extend(pausing_clients(Behaviour::Busy, &[]));
     let scan = |entries, bytes| Call::Scan { entries, bytes, is_snapshot: false };
