@@ -77,8 +77,8 @@ pub(crate) enum Demand {
     Value(usize),
     /// Memory for the events or messages of a *feed*: a watch, a subscription or a claim.
     Feed(usize),
-    /// Memory for all that a new scan is expected to hold. The scan `is_complete` if it has only one page.
-    Scan { bytes: usize, is_complete: bool },
+    /// Memory for all that a new scan is expected to hold.
+    Scan(usize),
     /// Memory for the pages that a scan fetches in one round.
     Fetch { expected_bytes: usize },
 }

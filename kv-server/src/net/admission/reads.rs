@@ -80,7 +80,7 @@ impl ScanMemory {
         let held = self.buffered.amount() + fetched_bytes;
         let grown = if page_bytes == 0 { SCAN_BYTES } else { SCAN_BYTES.min(SCAN_GROWTH_FACTOR * held) };
         if std::mem::replace(&mut self.expected_bytes, grown) == 0 {
-            let demand = Demand::Scan { bytes: if is_last { held } else { held.max(grown) }, is_complete: is_last };
+            let demand = Demand::Scan(if is_last { held } else { held.max(grown) });
             self.admitted = Some(self.buffered.connection().try_admit(demand).ok_or(demand)?);
         }
 

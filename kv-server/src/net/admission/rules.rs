@@ -115,11 +115,10 @@ impl ConnectionState {
                 admits_stream(bytes, own.sum(FEEDS), has_share, Purpose::Feed).then_some((ReservedFeeds, bytes))
             }
             // Scans stop an eighth earlier than feeds, so that they leave memory for the connection's other streams.
-            Demand::Scan { bytes, is_complete } => {
+            Demand::Scan(bytes) => {
                 let held = own.sum(&[UnsentScans, BufferedScans, ReservedScans]);
                 let has_share = port.is_below_shares(held.min(limit / 8));
-                let purpose = if is_complete { Purpose::Response } else { Purpose::NewScan };
-                admits_stream(bytes, held, has_share, purpose).then_some((ReservedScans, bytes))
+                admits_stream(bytes, held, has_share, Purpose::NewScan).then_some((ReservedScans, bytes))
             }
             // While memory is scarce, scans fetch one at a time, and only need capacity for what they haven't reserved.
             Demand::Fetch { expected_bytes } => {
@@ -233,22 +232,21 @@ impl PortMemory {
 
     /// Checks whether the node has capacity for `bytes` more.
     ///
-    /// Part of the limit is kept free for what can't wait. Large responses of any one kind stop an eighth below the
-    /// limit. But scans may stay there for long, so smaller responses, and a few large ones of other kinds, may use
-    /// more.
+    /// Part of the limit is kept free for what can't wait. Long scans, and bursts of large responses, stop an eighth
+    /// below the limit. But scans may stay there for long, so shorter scans and a few other responses may use more.
     ///
     /// Stalled connections may never free their memory, so two kinds of overdraft keep the others going. An overdraft
     /// may exceed the limit, but only by as much as stalled connections hold, and one of those is then closed.
     fn has_capacity(&self, bytes: usize, purpose: Purpose) -> bool {
         let limit = self.bytes_max();
         let extra_slack = match purpose {
-            _ if bytes < BACKLOG_BYTES => 0,
             Purpose::Response => self.ledger.sum(&[UnsentReplies, Queued, ReservedValues]),
             Purpose::Feed => self.ledger.sum(FEEDS),
-            Purpose::Round => limit / 32,
-            Purpose::NewScan => limit,
+            Purpose::NewScan => limit / SCAN_BYTES * (bytes / 8),
+            Purpose::Round => limit / SCAN_BYTES * (bytes / 24),
         };
-        let watermark = limit - (limit / 32 + extra_slack).min(limit / 8);
+        let slack_max = if bytes < BACKLOG_BYTES { limit / 32 } else { limit / 8 };
+        let watermark = limit - slack_max.min(limit / 64 + extra_slack);
         let needed = self.ledger.committed() + bytes;
         if needed <= watermark {
             return true;

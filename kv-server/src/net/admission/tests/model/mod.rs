@@ -259,7 +259,7 @@ fn scans_of_clients_that_keep_reading_leave_memory_for_single_responses() {
     clients.extend(pausing_clients(Behaviour::Busy, &[]));
     let scan = |entries, bytes| Call::Scan { entries, bytes, is_snapshot: false };
     let feeds = [Call::Claim, Call::Watch, Call::Subscription].map(|call| call(100 * KIB));
-    let others = [SHORT_SCAN, scan(200, 20), scan(1, 100 * KIB), Call::Get(MIB)];
+    let others = [SHORT_SCAN, scan(200, 200), scan(1, 100 * KIB), Call::Get(MIB)];
     clients.push((10_000, Behaviour::WellBehaved, [&feeds[..], &others].concat()));
     assert_eq!(run(32 * MIB, clients, &mut Rng::with_seed(0)), (Vec::new(), 0));
 }
