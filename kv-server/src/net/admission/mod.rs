@@ -3,8 +3,8 @@
 //!
 //! 1. A request is delayed or rejected only because of what its own connection or user holds, or because the node is
 //!    overloaded as a whole.
-//! 2. No request waits for something that only its own caller can free. Paused scans therefore never delay a get, a
-//!    feed or a small scan on the same connection, and a call stops waiting for a slot that no call releases.
+//! 2. No request waits for something that only its own caller can free. A connection's paused scans therefore don't
+//!    count towards its share for gets or feeds, and a call stops waiting for a slot that no call releases.
 //! 3. When memory for responses runs out, the connection that holds the most and makes no progress pays, and nobody
 //!    else.
 //! 4. A client that keeps reading is never disconnected, however slowly it reads or however large its burst is.
@@ -18,14 +18,14 @@
 //! uses the resource. The size of a response is only known once it has been read. So a response that does not fit is
 //! dropped, and read again once memory has been reserved for it.
 //!
-//! * [`rules`] holds every limit, and decides on a demand. [`waiters`] queues the demands that must wait.
+//! * [`rules`] holds the limits, and decides on a demand. [`waiters`] queues the demands that must wait.
 //! * [`ledger`] counts what each [`connection`] and each port holds. [`call`] charges a call and its responses.
 //! * [`memory`] finds the stalled connections of a port, and closes one if the limit is exceeded.
 //! * [`reads`] applies the rules to requests that read repeatedly: scans, subscriptions and claims.
 //!
 //! The client and HTTP ports share one limit. The peer port has its own, so that no client can cause a peer connection
 //! to be closed. Responses of the current event loop turn are not counted: the core's `Settings::answer_bytes_max`
-//! limits them. A user's rates are enforced by `limits::user_limits`.
+//! limits them. A user's rates are enforced by `limits::user_limits`, and the number of watches by `replies::mailbox`.
 
 mod call;
 mod connection;

@@ -219,7 +219,7 @@ impl PortMemory {
     }
 
     /// Checks whether a batch stream may send a scan page of `bytes` bytes, with `unsent_bytes` of unsent responses.
-    /// Its client asks all shards at once, so it gets one page at a time while half of the limit is in use.
+    /// A scanning client asks all shards at once, so it gets one page at a time while half of the limit is in use.
     pub(crate) fn admits_page(&self, bytes: usize, unsent_bytes: usize) -> bool {
         let is_within_share = unsent_bytes < PAGE_BYTES_MAX / 2 || self.bytes() + bytes <= self.bytes_max() / 2;
         bytes < BACKLOG_BYTES || (is_within_share && self.has_capacity(bytes, Purpose::Response))
