@@ -36,7 +36,10 @@ fn an_answer() {
     let results = [
         Wire::Get(v1::GetResponse { entry: entry.clone(), revision: 7, age_ms: Some(9) }),
         Wire::GetTtl(v1::GetTtlResponse { entry, ttl_ms: Some(9) }),
-        Wire::Transact(v1::TransactResponse { outcome: Some(Outcome::Committed(Default::default())) }),
+        Wire::Transact(v1::TransactResponse {
+            outcome: Some(Outcome::Committed(Default::default())),
+            refused_write: None,
+        }),
         Wire::Error(error_to_wire(&Error::not_applied(ErrorKind::NotLeader, "ask another node"))),
     ];
     let mut seeds =

@@ -64,7 +64,7 @@ pub(crate) fn text<'a>(key: Option<&[u8]>, value: &'a [u8]) -> Result<&'a str> {
 }
 
 fn number(key: Option<&[u8]>, value: &[u8]) -> Result<i64> {
-    counter::add(Some(value), 0).map_err(|_| invalid_value(key, "is not a 64-bit whole number such as 17 or -5"))
+    counter::parse(value).ok_or_else(|| invalid_value(key, "is not a 64-bit whole number such as 17 or -5"))
 }
 
 /// Returns the error for a value in the wrong format. `cause` completes the sentence "the value ...".

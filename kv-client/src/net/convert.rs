@@ -99,8 +99,19 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
             let if_revision = if let Condition::RevisionIs(revision) = write.condition { revision.0 } else { 0 };
             v1::op::Operation::Renew(v1::RenewRequest { key, ttl_ms, if_revision, session, remove_ttl: ttl_ms == 0 })
         }
-        Action::Increment(by, _) => {
-            v1::op::Operation::Increment(v1::IncrementRequest { key, by: *by, ttl_ms, session })
+        Action::Increment(by, _, bounds) => {
+            let increment = kv_core::command::Increment { key: write.key.clone(), by: *by, bounds: *bounds };
+            let v1::Addition { key, by, bounded_key, at_least, at_most } =
+                kv_proto::convert::increment_to_wire(&increment);
+            v1::op::Operation::Increment(v1::IncrementRequest {
+                key,
+                by,
+                ttl_ms,
+                session,
+                bounded_key,
+                at_least,
+                at_most,
+            })
         }
         Action::Delete => {
             use v1::delete_request::Condition as Wire;

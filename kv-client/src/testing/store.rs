@@ -197,8 +197,9 @@ impl Store {
                 }
                 current
             }
-            Action::Increment(by, _) => {
-                let number = counter::add(held.as_ref().map(|entry| &entry.value[..]), by).map_err(CoreError::from)?;
+            Action::Increment(by, _, bounds) => {
+                let number =
+                    counter::add(held.as_ref().map(|entry| &entry.value[..]), by, bounds).map_err(CoreError::from)?;
                 let deadline = self.stored_entry(&key).map_or(deadline, |held| held.deadline);
                 self.put(key, counter::value_of(number), deadline);
                 return Ok(Answer::Counted(number));
@@ -229,13 +230,17 @@ impl Store {
         }
 
         // Run every step that can be rejected before writing any keys, so that a rejection leaves them unchanged.
-        let sum =
-            |(key, by): (Key, i64)| Ok((counter::add(self.entry(&key).map(|entry| entry.value).as_deref(), by)?, key));
-        let sums: std::result::Result<Vec<_>, Refusal> = transaction.increments.into_iter().map(sum).collect();
-        let computed =
-            sums.and_then(|sums| Ok((sums, transaction.topic.map(|command| self.run_on_topic(&command)).transpose()?)));
-        let (sums, topic) = match computed {
-            Ok(computed) => computed,
+        let mut sums = Vec::new();
+        for (index, kv_core::command::Increment { key, by, bounds }) in transaction.increments.into_iter().enumerate() {
+            match counter::add(self.entry(&key).map(|entry| entry.value).as_deref(), by, bounds) {
+                Ok(sum) => sums.push((sum, key)),
+                Err(reason) => {
+                    return Ok(Transacted::Rejected(kv_core::command::RejectedWrite::Increment(index, reason)));
+                }
+            }
+        }
+        let topic = match transaction.topic.map(|command| self.run_on_topic(&command)).transpose() {
+            Ok(topic) => topic,
             Err(refusal) => return Ok(Transacted::Refused(refusal)),
         };
 

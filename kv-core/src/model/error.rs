@@ -144,6 +144,8 @@ pub struct ErrorDetail {
     /// For a `Conflict` error, the key's entry at its current revision, if the write requested the previous entry. It
     /// may be missing even then.
     pub current_entry: Option<Entry>,
+    /// For a `Conflict` error of an increment that violated a bound, the counter's unchanged value.
+    pub counter: Option<i64>,
 }
 
 impl Error {
@@ -228,6 +230,12 @@ impl Error {
     #[must_use]
     pub fn row(&self) -> Option<&ShardRow> {
         self.detail.as_ref()?.row.as_ref()
+    }
+
+    /// Returns the counter's unchanged value, if an increment failed because it violated a bound.
+    #[must_use]
+    pub fn counter(&self) -> Option<i64> {
+        self.detail.as_ref()?.counter
     }
 
     /// Returns the shard's leader, if known to the node that rejected the request.

@@ -1,14 +1,14 @@
 //! The reasons why a shard rejects an increment in a transaction, or a topic command.
 
-use super::{codec::CodecError, counter::IncrementError};
+use super::codec::CodecError;
 
 /// The reason why a shard rejected a transaction's increment or topic command. The rejection is cached in the client's
 /// session. The discriminants are used both on disk and on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
-    /// The value to increment is not a valid counter.
+    /// The value to increment is not a valid counter. Only used below feature level 6.
     NoNumber = 1,
-    /// The increment would overflow an `i64`.
+    /// The increment would overflow an `i64`. Only used below feature level 6.
     Overflow = 2,
     /// The topic partition doesn't exist, or belongs to a different topic with the same name.
     NoTopic = 3,
@@ -39,14 +39,5 @@ impl Refusal {
         use Refusal::*;
         let all = [NoNumber, Overflow, NoTopic, Damaged, Full, NeverFits, Again, Late, TooManyGroups, NoGroup];
         all.into_iter().find(|refusal| *refusal as u64 == number).ok_or(CodecError("a known refusal"))
-    }
-}
-
-impl From<IncrementError> for Refusal {
-    fn from(reason: IncrementError) -> Self {
-        match reason {
-            IncrementError::NoNumber => Self::NoNumber,
-            IncrementError::Overflow => Self::Overflow,
-        }
     }
 }

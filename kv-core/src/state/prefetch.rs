@@ -150,6 +150,6 @@ fn is_plain_put(command: &Command) -> bool {
 fn keys_read_in(transaction: &Transaction) -> impl Iterator<Item = &Key> {
     let changed = transaction.mutations.iter().filter(|mutation| !matches!(mutation.put, Some((_, Lifetime::Forever))));
     let required = transaction.requirements.iter().map(|(key, _)| key);
-    let counters = transaction.increments.iter().map(|(key, _)| key);
+    let counters = transaction.increments.iter().map(|increment| &increment.key);
     required.chain(&transaction.reads).chain(counters).chain(changed.map(|mutation| &mutation.key))
 }

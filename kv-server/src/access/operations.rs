@@ -230,7 +230,7 @@ impl<'a> Admission<'a> {
         let written = transaction.mutations.iter();
         let topic =
             transaction.topic.iter().map(|command| line(topic_label(&command.action), command.partition.head()));
-        let counted = transaction.increments.iter().map(|(key, _)| line("transact_increment", key));
+        let counted = transaction.increments.iter().map(|increment| line("transact_increment", &increment.key));
         read.chain(topic)
             .chain(counted)
             .chain(

@@ -26,6 +26,7 @@ pub fn error_to_wire(error: &Error) -> v1::ErrorDetail {
         retry_after_ms: error.retry_after_ms(),
         current: error.current().map(|revision| revision.0),
         current_entry: error.current_entry().cloned().map(entry_to_wire),
+        counter: error.counter(),
     }
 }
 
@@ -44,6 +45,7 @@ pub fn error_from_wire(detail: v1::ErrorDetail) -> Error {
         own.retry_after_ms = detail.retry_after_ms;
         own.current = detail.current.map(Revision);
         own.current_entry = detail.current_entry.and_then(|entry| entry_from_wire(entry).ok());
+        own.counter = detail.counter;
     })
 }
 

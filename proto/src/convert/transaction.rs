@@ -1,7 +1,10 @@
 //! Wire conversions for transactions and their outcomes.
 
 use kv_core::{
-    command::{Lifetime, Mutation, Transacted, Transaction},
+    command::{
+        Increment, Lifetime, Mutation, RejectedWrite, Transacted, Transaction, counter::Bounds,
+        transaction::RejectionFields,
+    },
     error::Error,
     refusal::Refusal,
     types::{Key, Revision, Ttl, Value},
@@ -20,12 +23,28 @@ pub fn transaction_to_operation(transaction: &Transaction, session: Option<v1::S
     if !transaction.computes() {
         return v1::op::Operation::Transact(plain);
     }
-    let addition = |(key, by): &(Key, i64)| v1::Addition { key: key.as_bytes().clone(), by: *by };
     v1::op::Operation::Execute(Box::new(v1::ExecuteRequest {
         transaction: Some(plain),
-        increments: transaction.increments.iter().map(addition).collect(),
+        increments: transaction.increments.iter().map(increment_to_wire).collect(),
         topic: transaction.topic.as_deref().map(command_to_wire),
     }))
+}
+
+/// Encodes an increment. If it has bounds, its key goes into `bounded_key`, so that an older node rejects it.
+pub fn increment_to_wire(Increment { key, by, bounds }: &Increment) -> v1::Addition {
+    let key = key.as_bytes().clone();
+    let rest = v1::Addition { by: *by, at_least: bounds.at_least(), at_most: bounds.at_most(), ..Default::default() };
+    if bounds.is_set() { v1::Addition { bounded_key: key, ..rest } } else { v1::Addition { key, ..rest } }
+}
+
+/// Decodes an increment. Bounds beside `key` are rejected, because an older node would ignore them.
+pub fn increment_from_wire(addition: v1::Addition) -> Result<Increment, Error> {
+    let v1::Addition { key, by, bounded_key, at_least, at_most } = addition;
+    if !key.is_empty() && (!bounded_key.is_empty() || at_least.is_some() || at_most.is_some()) {
+        return Err(Error::invalid("an increment with bounds has its key in bounded_key; leave key out"));
+    }
+    let key = Key::new(if key.is_empty() { bounded_key } else { key })?;
+    Ok(Increment { key, by, bounds: Bounds::new(at_least, at_most)? })
 }
 
 /// Encodes a transaction's requirements, reads and mutations, with `session` as its idempotency key.
@@ -60,13 +79,12 @@ pub fn transaction_from_wire(request: v1::TransactRequest) -> Result<Transaction
 /// on the shard's state.
 pub fn execution_from_wire(execution: v1::ExecuteRequest) -> Result<Transaction, Error> {
     let request = execution.transaction.unwrap_or_default();
-    let increment = |addition: v1::Addition| Ok((Key::new(addition.key)?, addition.by));
     let requirement = |required: v1::Requirement| Ok((Key::new(required.key)?, Revision(required.revision)));
     let transaction = Transaction {
         requirements: request.requirements.into_iter().map(requirement).collect::<Result<_, Error>>()?,
         reads: request.reads.into_iter().map(Key::new).collect::<Result<_, _>>()?,
         mutations: request.mutations.into_iter().map(mutation_from_wire).collect::<Result<_, _>>()?,
-        increments: execution.increments.into_iter().map(increment).collect::<Result<_, Error>>()?,
+        increments: execution.increments.into_iter().map(increment_from_wire).collect::<Result<_, _>>()?,
         topic: execution.topic.map(command_from_wire).transpose()?.map(Box::new),
         session: session_from_wire(request.session)?,
     };
@@ -93,6 +111,7 @@ fn mutation_from_wire(mutation: v1::Mutation) -> Result<Mutation, Error> {
 
 /// Encodes a transaction's outcome: committed, rejected, aborted, or failed on an unmet requirement.
 pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
+    let mut refused_write = None;
     let outcome = match transacted {
         Transacted::Committed { revisions, reads, topic } => Outcome::Committed(v1::Committed {
             revisions: revisions.into_iter().map(|revision| revision.0).collect(),
@@ -101,18 +120,29 @@ pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
             reads: reads.into_iter().flatten().map(|read| v1::ReadResult { entry: read.map(entry_to_wire) }).collect(),
         }),
         Transacted::Refused(refusal) => Outcome::Refused(refusal as i32),
+        Transacted::Rejected(write) => {
+            let RejectionFields { code, index, counter } = write.fields();
+            refused_write = Some(v1::RefusedWrite { index, counter });
+            Outcome::Refused(code.into())
+        }
         Transacted::Aborted => Outcome::Aborted(v1::Aborted {}),
         Transacted::Unmet { requirement, current } => {
             Outcome::Unmet(v1::Unmet { requirement: requirement as u32, current: current.0 })
         }
     };
-    v1::TransactResponse { outcome: Some(outcome) }
+    v1::TransactResponse { outcome: Some(outcome), refused_write }
 }
 
 /// Decodes a transaction's outcome. Returns `None` if `response` is not valid for the submitted transaction, `asked`.
 pub fn transacted_from_wire(response: v1::TransactResponse, asked: &Transaction) -> Option<Transacted> {
     match response.outcome? {
-        Outcome::Refused(number) => Refusal::of(number.try_into().ok()?).ok().map(Transacted::Refused),
+        Outcome::Refused(number) => match response.refused_write {
+            Some(v1::RefusedWrite { index, counter }) => {
+                let write = RejectedWrite::of(RejectionFields { code: number.try_into().ok()?, index, counter })?;
+                write.key(asked).map(|_| Transacted::Rejected(write))
+            }
+            None => Refusal::of(number.try_into().ok()?).ok().map(Transacted::Refused),
+        },
         Outcome::Aborted(_) => Some(Transacted::Aborted),
         Outcome::Unmet(unmet) => {
             let requirement = usize::try_from(unmet.requirement).ok().filter(|at| *at < asked.requirements.len())?;

@@ -3416,9 +3416,9 @@ pub struct PutWithTtlRequest {
     /// The TTL in milliseconds, from 1 to 3,155,760,000,000 (100 years). Must be 0 if `keep_ttl` is set.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
-    /// Whether to preserve the key's current expiry time. If the key has no TTL or does not exist, the new value never
-    /// expires. Requires cluster feature level 3. Nodes running release 0.1.1 reject such a request, because `ttl_ms`
-    /// is 0.
+    /// Whether to preserve the key's current expiry time, if it has one. If the key does not exist, the put fails with
+    /// ERROR_KIND_CONFLICT. Such a put is always sync. A cluster below feature level 6 instead creates a key that never
+    /// expires.
     #[prost(bool, tag = "3")]
     pub keep_ttl: bool,
 }
@@ -3457,9 +3457,12 @@ pub struct GetTtlResponse {
 /// A request to add to a counter. A counter is a value that holds a signed 64-bit integer in its shortest decimal form,
 /// and a missing key counts as 0. If the key holds any other value, or the result would overflow, the request fails with
 /// ERROR_KIND_INVALID and changes nothing. An existing key keeps its expiry time.
+///
+/// If the result would violate `at_least` or `at_most`, the request fails with ERROR_KIND_CONFLICT and changes nothing.
+/// `counter` in ErrorDetail then has the counter's value. Bounds require cluster feature level 6.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IncrementRequest {
-    /// The counter's key.
+    /// The counter's key, if the increment has no bounds.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The amount to add, which may be negative or 0.
@@ -3472,6 +3475,16 @@ pub struct IncrementRequest {
     /// The session and sequence number that make the increment safe to retry, as in PutRequest.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<SessionStamp>,
+    /// The counter's key, if the increment has bounds. Set this instead of `key`. A node that doesn't support bounds then
+    /// rejects the request for its empty `key`, instead of ignoring the bounds.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub bounded_key: ::prost::bytes::Bytes,
+    /// The lowest result allowed. Only checked if `by` is negative or 0. Requires `bounded_key`.
+    #[prost(sint64, optional, tag = "6")]
+    pub at_least: ::core::option::Option<i64>,
+    /// The highest result allowed. Only checked if `by` is positive or 0. Requires `bounded_key`.
+    #[prost(sint64, optional, tag = "7")]
+    pub at_most: ::core::option::Option<i64>,
 }
 /// The result of an increment.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3543,6 +3556,10 @@ pub struct Mutation {
 /// which field is set.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactResponse {
+    /// Identifies the increment or put for which the transaction was refused. Unset for other outcomes, for topic
+    /// commands, and below cluster feature level 6.
+    #[prost(message, optional, tag = "5")]
+    pub refused_write: ::core::option::Option<RefusedWrite>,
     /// Whether the transaction committed and, if not, why.
     #[prost(oneof = "transact_response::Outcome", tags = "1, 2, 3, 4")]
     pub outcome: ::core::option::Option<transact_response::Outcome>,
@@ -3562,10 +3579,20 @@ pub mod transact_response {
         /// a session and whose keys do not all have the same hash tag.
         #[prost(message, tag = "3")]
         Aborted(super::Aborted),
-        /// An increment or topic command was rejected, so the transaction was not applied. Only returned by Execute.
+        /// An increment, a put with `key_keeping_ttl` or a topic command was rejected, so the transaction was not applied.
         #[prost(enumeration = "super::TransactRefusal", tag = "4")]
         Refused(i32),
     }
+}
+/// The write for which a transaction was refused.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusedWrite {
+    /// The write's index: in `mutations` for TRANSACT_REFUSAL_ABSENT_KEY, and otherwise in `increments`.
+    #[prost(uint32, tag = "1")]
+    pub index: u32,
+    /// For TRANSACT_REFUSAL_OUT_OF_BOUNDS: the counter's unchanged value.
+    #[prost(sint64, tag = "2")]
+    pub counter: i64,
 }
 /// Indicates that a transaction conflicted with another transaction or took too long. Retry it with the next sequence
 /// number after a short random backoff. For a transaction without a session, the node retries automatically until the
@@ -3630,12 +3657,21 @@ pub struct ExecuteRequest {
 /// A counter increment within a transaction, with the same semantics as IncrementRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Addition {
-    /// The counter's key.
+    /// The counter's key, if the increment has no bounds.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The amount to add to the counter.
     #[prost(sint64, tag = "2")]
     pub by: i64,
+    /// The counter's key, if the increment has bounds. Set this instead of `key`, as in IncrementRequest.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub bounded_key: ::prost::bytes::Bytes,
+    /// The lowest result allowed. Only checked if `by` is negative or 0. Requires `bounded_key`.
+    #[prost(sint64, optional, tag = "4")]
+    pub at_least: ::core::option::Option<i64>,
+    /// The highest result allowed. Only checked if `by` is positive or 0. Requires `bounded_key`.
+    #[prost(sint64, optional, tag = "5")]
+    pub at_most: ::core::option::Option<i64>,
 }
 /// Identifies one partition of a topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4109,6 +4145,9 @@ pub struct ErrorDetail {
     /// separately.
     #[prost(message, optional, tag = "8")]
     pub current_entry: ::core::option::Option<Entry>,
+    /// For ERROR_KIND_CONFLICT, if an increment violated `at_least` or `at_most`: the counter's unchanged value.
+    #[prost(sint64, optional, tag = "9")]
+    pub counter: ::core::option::Option<i64>,
 }
 /// The consistency level of a read, which determines how stale its result may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4218,6 +4257,10 @@ pub enum TransactRefusal {
     TooManyGroups = 9,
     /// The consumer group does not exist.
     NoGroup = 10,
+    /// The result of an increment would violate its `at_least` or `at_most`.
+    OutOfBounds = 11,
+    /// The key of a put with `key_keeping_ttl` does not exist.
+    AbsentKey = 12,
 }
 impl TransactRefusal {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4237,6 +4280,8 @@ impl TransactRefusal {
             Self::Late => "TRANSACT_REFUSAL_LATE",
             Self::TooManyGroups => "TRANSACT_REFUSAL_TOO_MANY_GROUPS",
             Self::NoGroup => "TRANSACT_REFUSAL_NO_GROUP",
+            Self::OutOfBounds => "TRANSACT_REFUSAL_OUT_OF_BOUNDS",
+            Self::AbsentKey => "TRANSACT_REFUSAL_ABSENT_KEY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4253,6 +4298,8 @@ impl TransactRefusal {
             "TRANSACT_REFUSAL_LATE" => Some(Self::Late),
             "TRANSACT_REFUSAL_TOO_MANY_GROUPS" => Some(Self::TooManyGroups),
             "TRANSACT_REFUSAL_NO_GROUP" => Some(Self::NoGroup),
+            "TRANSACT_REFUSAL_OUT_OF_BOUNDS" => Some(Self::OutOfBounds),
+            "TRANSACT_REFUSAL_ABSENT_KEY" => Some(Self::AbsentKey),
             _ => None,
         }
     }

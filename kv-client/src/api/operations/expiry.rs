@@ -147,7 +147,7 @@ impl IntoFuture for Increment {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let action = Action::Increment(self.by, self.ttl.map(ttl_of).transpose()?);
+            let action = Action::Increment(self.by, self.ttl.map(ttl_of).transpose()?, Default::default());
             match self.backend.run(sync_write(self.key?, action, Condition::Always), self.deadline).await? {
                 Answer::Counted(number) => Ok(number),
                 other => Err(unexpected_answer(&other)),

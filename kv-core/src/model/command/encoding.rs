@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Action, ClusterCommand, Command, Condition, Transaction, Write, two_phase::Step};
+use super::{Action, ClusterCommand, Command, Condition, Transaction, Write, counter::Bounds, two_phase::Step};
 use crate::model::{
     backup::{BackupNotes, NotesUpdate},
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
@@ -58,6 +58,7 @@ const ACTION_RENEW: u8 = 2;
 const ACTION_INCREMENT: u8 = 3;
 const ACTION_PUT_KEEPING_TTL: u8 = 4;
 const ACTION_PERSIST: u8 = 5;
+const ACTION_BOUNDED_INCREMENT: u8 = 6;
 
 /// Encodes a batch of commands as the payload of one Raft log entry.
 #[must_use]
@@ -138,12 +139,14 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
 pub fn estimated_encoded_bytes(command: &Command) -> usize {
     match command {
         Command::Write(write) => {
-            let action = if write.action.is_extended() { 24 } else { 0 };
+            let action = match write.action {
+                Action::Put(_) | Action::Delete => 0,
+                Action::Increment(.., bounds) if bounds.is_set() => 24 + Bounds::BYTES,
+                _ => 24,
+            };
             64 + action + write.key.as_bytes().len() + write.action.value().map_or(0, |value| value.as_bytes().len())
         }
-        Command::Transact(transaction) | Command::Restore(_, transaction) => {
-            64 + 16 * transaction.keys().count() + transaction.bytes()
-        }
+        Command::Transact(transaction) | Command::Restore(_, transaction) => 64 + transaction.estimated_encoded_bytes(),
         Command::Step(step) => step.estimated_bytes(),
         Command::Expire(due) => 64 + due.iter().map(|(_, key)| 12 + key.as_bytes().len()).sum::<usize>(),
         Command::OpenSession(_)
@@ -298,7 +301,12 @@ fn encode_write(write: &Write, out: &mut Vec<u8>) {
         }
         Action::Renew(_) => put_u8(out, ACTION_RENEW),
         Action::Persist => put_u8(out, ACTION_PERSIST),
-        Action::Increment(by, _) => {
+        Action::Increment(by, _, bounds) if bounds.is_set() => {
+            put_u8(out, ACTION_BOUNDED_INCREMENT);
+            put_u64(out, by.cast_unsigned());
+            bounds.encode(out);
+        }
+        Action::Increment(by, ..) => {
             put_u8(out, ACTION_INCREMENT);
             put_u64(out, by.cast_unsigned());
         }
@@ -415,7 +423,12 @@ fn decode_extended(reader: &mut Reader) -> Result<Action, CodecError> {
         ACTION_PERSIST => no_ttl(reader, Action::Persist),
         ACTION_PUT_WITH_TTL => Ok(Action::PutWithTtl(decode_value(reader)?, ttl(reader)?)),
         ACTION_RENEW => Ok(Action::Renew(ttl(reader)?)),
-        ACTION_INCREMENT => Ok(Action::Increment(reader.u64()?.cast_signed(), Ttl::decode(reader)?)),
+        ACTION_INCREMENT => Ok(Action::Increment(reader.u64()?.cast_signed(), Ttl::decode(reader)?, Bounds::NONE)),
+        ACTION_BOUNDED_INCREMENT => {
+            let by = reader.u64()?.cast_signed();
+            let bounds = Some(Bounds::decode(reader)?).filter(|bounds| bounds.is_set());
+            Ok(Action::Increment(by, Ttl::decode(reader)?, bounds.ok_or(CodecError("an increment with bounds"))?))
+        }
         _ => Err(CodecError("a known action")),
     }
 }

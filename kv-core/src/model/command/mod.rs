@@ -16,11 +16,13 @@ pub use self::{
     encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, estimated_encoded_bytes, level_of},
 };
 use self::{
-    counter::IncrementError,
+    counter::{Bounds, IncrementError},
     two_phase::{Step, StepAnswer, StepOutcome},
 };
 pub use super::counter;
-pub use super::transaction::{self, Lifetime, Mutation, SessionStamp, Transacted, Transaction};
+pub use super::transaction::{
+    self, Increment, Lifetime, Mutation, RejectedWrite, SessionStamp, Transacted, Transaction,
+};
 use crate::model::{
     backup::{Noted, NotesUpdate},
     leap::Leap,
@@ -219,15 +221,15 @@ pub enum Action {
     /// Resets the key's expiry to the given TTL, without changing its value or revision. Fails with a conflict if the
     /// key doesn't exist.
     Renew(Ttl),
-    /// Sets the key's value, and keeps its current expiry deadline. A new key, or a key without a deadline, never
-    /// expires.
+    /// Sets the key's value, and keeps its current expiry deadline, if it has one. Fails with a conflict if the key
+    /// doesn't exist. Below feature level 6, it instead creates a key that never expires.
     PutKeepingTtl(Value),
     /// Removes the key's expiry deadline, without changing its value or revision. Fails with a conflict if the key
     /// doesn't exist.
     Persist,
-    /// Adds the given amount to the counter stored at the key. The TTL applies only if this creates the key. An
-    /// existing key keeps its expiry deadline.
-    Increment(i64, Option<Ttl>),
+    /// Adds the given amount to the counter stored at the key, unless the sum would violate the bounds. The TTL applies
+    /// only if this creates the key. An existing key keeps its expiry deadline.
+    Increment(i64, Option<Ttl>, Bounds),
 }
 
 impl Action {
@@ -245,7 +247,7 @@ impl Action {
     pub fn ttl(&self) -> Option<Ttl> {
         match self {
             Self::PutWithTtl(_, ttl) | Self::Renew(ttl) => Some(*ttl),
-            Self::Increment(_, ttl) => *ttl,
+            Self::Increment(_, ttl, _) => *ttl,
             Self::Put(_) | Self::Delete | Self::PutKeepingTtl(_) | Self::Persist => None,
         }
     }
@@ -275,6 +277,7 @@ impl Action {
     pub fn level(&self) -> Level {
         match self {
             Self::Put(_) | Self::Delete => Level::FIRST,
+            Self::Increment(.., bounds) if bounds.is_set() => Level::BOUNDED_INCREMENTS,
             Self::PutWithTtl(..) | Self::Renew(_) | Self::Increment(..) => Level::MEMBERS,
             Self::PutKeepingTtl(_) | Self::Persist => Level::KEPT_DEADLINES,
         }

@@ -5,13 +5,18 @@
 //! [`steps`](super::command::two_phase).
 
 pub(crate) mod fields;
+mod rejected_write;
 
 use std::collections::BTreeSet;
 
-pub use self::fields::SessionStamp;
 use self::fields::{decode_key, decode_stamp, decode_value, encode_stamp};
+pub use self::{
+    fields::SessionStamp,
+    rejected_write::{RejectedWrite, RejectionFields},
+};
 use super::{
     codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
+    counter::Bounds,
     error::Error,
     level::Level,
     refusal::Refusal,
@@ -30,6 +35,8 @@ pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The first varint in the encoding of a transaction that has increments or a topic command. Any other transaction
 /// starts with its number of preconditions, which is always smaller than this marker.
 const COMPUTED_WRITES_MARKER: u64 = 255;
+/// Replaces [`COMPUTED_WRITES_MARKER`] if any increment has bounds. Every increment is then encoded with its bounds.
+const BOUNDED_INCREMENTS_MARKER: u64 = 254;
 
 /// An atomic multi-key transaction. If all requirements hold, the reads and then the writes are executed at a single
 /// point in time.
@@ -41,8 +48,8 @@ pub struct Transaction {
     pub reads: Vec<Key>,
     /// The puts and deletes to apply, at most one per key.
     pub mutations: Vec<Mutation>,
-    /// The counters to increment, each with the amount to add. An increment preserves the key's expiry deadline.
-    pub increments: Vec<(Key, i64)>,
+    /// The counters to increment.
+    pub increments: Vec<Increment>,
     /// An optional command on a topic partition, such as a publish. If present, the partition's shard is the one that
     /// decides whether the transaction commits, so the keys that the command writes never have to be locked in advance.
     pub topic: Option<Box<TopicCommand>>,
@@ -59,6 +66,17 @@ pub struct Mutation {
     pub put: Option<(Value, Lifetime)>,
 }
 
+/// An increment of a counter in a transaction. It preserves the key's expiry deadline.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Increment {
+    /// The counter's key.
+    pub key: Key,
+    /// The amount to add.
+    pub by: i64,
+    /// The limits that the sum must respect.
+    pub bounds: Bounds,
+}
+
 /// Determines when a key expires after a put.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lifetime {
@@ -67,7 +85,8 @@ pub enum Lifetime {
     Forever,
     /// The key expires after the given time to live.
     For(Ttl),
-    /// The key keeps its existing expiry deadline, if any. Requires cluster feature level 3.
+    /// The key keeps its existing expiry deadline, if any. Requires cluster feature level 3. From level 6, the put
+    /// fails if the key is absent.
     Kept,
 }
 
@@ -107,8 +126,11 @@ pub enum Transacted {
     /// The cross-shard transaction was aborted because it conflicted with another transaction or took too long. Nothing
     /// was applied, and a retry with a new sequence number may succeed.
     Aborted,
-    /// The transaction was not applied, because its topic command or one of its increments was rejected.
+    /// The transaction was not applied, because its topic command was rejected. Below feature level 6, this also
+    /// reports a failed increment.
     Refused(Refusal),
+    /// The transaction was not applied, because one of its writes was rejected.
+    Rejected(RejectedWrite),
 }
 
 impl Transaction {
@@ -132,7 +154,7 @@ impl Transaction {
             match (at.checked_sub(heads + counters), &self.topic) {
                 (Some(at), _) => &self.mutations[at].key,
                 (None, Some(command)) if at == 0 => command.partition.head(),
-                (None, _) => &self.increments[at - heads].0,
+                (None, _) => &self.increments[at - heads].key,
             }
         })
     }
@@ -142,6 +164,10 @@ impl Transaction {
     #[must_use]
     pub fn computes(&self) -> bool {
         self.topic.is_some() || !self.increments.is_empty()
+    }
+
+    fn has_bounds(&self) -> bool {
+        self.increments.iter().any(|increment| increment.bounds.is_set())
     }
 
     /// Checks whether the transaction has no writes.
@@ -167,7 +193,7 @@ impl Transaction {
             requirements: self.requirements.iter().filter(|(key, _)| has(key)).cloned().collect(),
             reads: self.reads.iter().filter(|key| has(key)).cloned().collect(),
             mutations: self.mutations.iter().filter(|mutation| has(&mutation.key)).cloned().collect(),
-            increments: self.increments.iter().filter(|(key, _)| has(key)).cloned().collect(),
+            increments: self.increments.iter().filter(|increment| has(&increment.key)).cloned().collect(),
             topic: None,
             session: None,
         }
@@ -194,6 +220,12 @@ impl Transaction {
                 .map(|key| key.as_bytes().len())
                 .chain(values.map(|(value, _)| value.as_bytes().len()))
                 .sum::<usize>()
+    }
+
+    /// Returns an upper bound on the encoded size of the transaction's requirements, reads and writes, in bytes.
+    pub(crate) fn estimated_encoded_bytes(&self) -> usize {
+        let bounds = if self.has_bounds() { Bounds::BYTES * self.increments.len() } else { 0 };
+        16 * self.keys().count() + self.bytes() + bounds
     }
 
     /// Performs all validation that does not depend on the stored state.
@@ -272,6 +304,7 @@ impl Transaction {
     pub fn level(&self) -> Level {
         let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
         match &self.topic {
+            _ if self.has_bounds() => Level::BOUNDED_INCREMENTS,
             Some(command) => command.action.level(),
             None if keeps => Level::KEPT_DEADLINES,
             None if self.computes() => Level::TRANSACTION_INCREMENTS,
@@ -290,13 +323,17 @@ impl Transaction {
 
     /// Encodes the transaction without its `session` field (the idempotency key).
     pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
-        // No transaction has 255 requirements, so the marker can't be mistaken for a requirement count. Transactions
-        // without the marker keep the level 2 encoding.
+        // No transaction has 254 requirements, so a marker can't be mistaken for a requirement count. Transactions
+        // without a marker keep the level 2 encoding.
         if self.computes() {
-            put_varint(out, COMPUTED_WRITES_MARKER);
-            put_list(out, &self.increments, |out, (key, by)| {
+            let has_bounds = self.has_bounds();
+            put_varint(out, if has_bounds { BOUNDED_INCREMENTS_MARKER } else { COMPUTED_WRITES_MARKER });
+            put_list(out, &self.increments, |out, Increment { key, by, bounds }| {
                 put_bytes(out, key.as_bytes());
                 put_u64(out, by.cast_unsigned());
+                if has_bounds {
+                    bounds.encode(out);
+                }
             });
             put_list(out, self.topic.as_slice(), |out, command| command.encode(out));
         }
@@ -341,8 +378,12 @@ impl Transaction {
         let mut count = reader.varint()?;
         let mut increments = Vec::new();
         let mut topic = None;
-        if count == COMPUTED_WRITES_MARKER {
-            increments = decode_list(reader, |reader| Ok((decode_key(reader)?, reader.u64()?.cast_signed())))?;
+        let has_bounds = count == BOUNDED_INCREMENTS_MARKER;
+        if has_bounds || count == COMPUTED_WRITES_MARKER {
+            increments = decode_list(reader, if has_bounds { decode_bounded_increment } else { decode_increment })?;
+            if has_bounds && !increments.iter().any(|increment| increment.bounds.is_set()) {
+                return Err(CodecError("an increment with bounds"));
+            }
             topic = reader.bool()?.then(|| TopicCommand::decode(reader).map(Box::new)).transpose()?;
             if increments.is_empty() && topic.is_none() {
                 return Err(CodecError("an increment, or a command on a topic"));
@@ -367,6 +408,15 @@ impl Transaction {
 
         Ok(Self { requirements, reads, mutations, increments, topic, session: None })
     }
+}
+
+fn decode_increment(reader: &mut Reader) -> Result<Increment, CodecError> {
+    Ok(Increment { key: decode_key(reader)?, by: reader.u64()?.cast_signed(), bounds: Bounds::NONE })
+}
+
+fn decode_bounded_increment(reader: &mut Reader) -> Result<Increment, CodecError> {
+    let increment = decode_increment(reader)?;
+    Ok(Increment { bounds: Bounds::decode(reader)?, ..increment })
 }
 
 /// Decodes a list of at most [`TRANSACTION_KEYS_MAX`] items.

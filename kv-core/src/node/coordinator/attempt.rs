@@ -98,14 +98,17 @@ impl CommitAttempt {
             Ok(StepAnswer::Granted(granted)) if granted.iter().map(|one| &one.key).eq(keys.iter().copied()) => {
                 return self.record_locks(whole, granted, budget_bytes);
             }
-            // The shard's requirement index refers to its part, but the client needs the index in the whole
-            // transaction.
+            // The shard's index of a requirement or write refers to its part, but the client needs the index in the
+            // whole transaction.
             Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current })) => {
                 let unmet = part.requirements.get(requirement);
                 let requirement = whole.requirements.iter().position(|required| Some(required) == unmet);
                 self.mark_aborted(
                     requirement.map_or(AbortReason::Aborted, |requirement| AbortReason::Unmet { requirement, current }),
                 );
+            }
+            Ok(StepAnswer::NotGranted(AbortReason::Rejected(write))) => {
+                self.mark_aborted(write.in_whole(part, whole).map_or(AbortReason::Aborted, AbortReason::Rejected));
             }
             Ok(StepAnswer::NotGranted(reason)) => self.mark_aborted(reason),
             Ok(StepAnswer::YieldToWriters(..)) => self.mark_aborted(AbortReason::Aborted),

@@ -283,6 +283,7 @@ impl Transactions {
             (Decision::NotDone(AbortReason::Unmet { requirement, current }), _) => {
                 transacted(Transacted::Unmet { requirement, current })
             }
+            (Decision::NotDone(AbortReason::Rejected(write)), _) => transacted(Transacted::Rejected(write)),
             (Decision::NotDone(AbortReason::Refused(refusal)), _) => transacted(Transacted::Refused(refusal)),
             (Decision::NotDone(AbortReason::TooLarge), _) => Err(Transaction::too_large()),
             (Decision::NotDone(AbortReason::Aborted), Some(cause)) => Err(cause),

@@ -11,15 +11,15 @@ use super::writer::{Writer, find_granted, with_lookup};
 use crate::{
     model::{
         command::{
-            Transaction,
-            two_phase::{Change, GrantedLock},
+            Increment, RejectedWrite, Transaction,
+            two_phase::{AbortReason, Change, GrantedLock},
         },
         counter,
         level::Level,
-        refusal::Refusal,
         topic::{DELAYED_BYTES_MAX, KeyKind, Partition, Slot, TopicResult},
         types::{Entry, Key, Revision, VALUE_BYTES_MAX, Value},
     },
+    state::record::codec::StoredEntry,
     storage::disk::StoreError,
     topics::{ExpiredKey, Lookup, PlannedWrite, after_expiry},
 };
@@ -36,7 +36,7 @@ const SMALL_RECORD_BYTES: usize = 4 * 1024;
 /// The result of the parts of a transaction whose writes the shard computes: its topic command and its counter
 /// increments. `Ok` holds the topic command's result and the revision of each increment. `Err` holds the reason why the
 /// shard rejected them.
-type ComputeResult = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
+type ComputeResult = Result<(Option<TopicResult>, Vec<Revision>), AbortReason>;
 
 /// Returns whether a delayed topic message is larger than its key declares. Such a message is stored under a timer key,
 /// which includes the message's size. Only a user who writes to the topic's keys directly can cause a mismatch.
@@ -87,6 +87,19 @@ impl Writer<'_> {
         Ok(true)
     }
 
+    /// Returns the value that a transaction's increment gives to the counter `old`, or the reason to abort the
+    /// transaction. `index` is the increment's index in the transaction.
+    pub(crate) fn sum(
+        &self,
+        index: usize,
+        increment: &Increment,
+        old: Option<&StoredEntry>,
+    ) -> Result<Value, AbortReason> {
+        let sum = counter::add(old.map(|old| &old.entry.value.as_bytes()[..]), increment.by, increment.bounds);
+        sum.map(counter::value_of)
+            .map_err(|reason| AbortReason::of_write(RejectedWrite::Increment(index, reason), self.header.level))
+    }
+
     /// Executes a transaction's topic command and its increments of keys in this shard. Either all of them succeed or
     /// all are rejected.
     #[inline(never)]
@@ -98,15 +111,16 @@ impl Writer<'_> {
         // Compute the sums first and write them last, so that a rejection at any step leaves all counters unchanged.
         let mut sums = Vec::new();
         let mut revisions = vec![Revision(0); transaction.increments.len()];
-        for ((key, by), revision) in transaction.increments.iter().zip(&mut revisions) {
+        for (index, (increment, revision)) in transaction.increments.iter().zip(&mut revisions).enumerate() {
+            let key = &increment.key;
             if let Some(lock) = find_granted(granted, key) {
                 *revision = lock.revision;
                 continue;
             }
             let old = self.read(key)?;
-            match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
-                Ok(sum) => sums.push((key, counter::value_of(sum), old.and_then(|old| old.deadline), revision)),
-                Err(reason) => return Ok(Err(reason.into())),
+            match self.sum(index, increment, old.as_ref()) {
+                Ok(sum) => sums.push((key, sum, old.and_then(|old| old.deadline), revision)),
+                Err(reason) => return Ok(Err(reason)),
             }
         }
 
@@ -130,7 +144,7 @@ impl Writer<'_> {
             plan.writes.into_iter().try_for_each(|write| self.write_planned(write))?;
             match plan.result {
                 Ok(done) => result = Some(done),
-                Err(refusal) => return Ok(Err(refusal)),
+                Err(refusal) => return Ok(Err(AbortReason::Refused(refusal))),
             }
         }
 

@@ -4,9 +4,10 @@ use super::deadlines::Deadlines;
 use crate::{
     model::{
         command::{
-            Action, Condition, Lifetime, Previous, Transacted, Transaction, Write, counter,
-            two_phase::{Change, GrantedLock},
+            Action, Condition, Lifetime, Previous, RejectedWrite, Transacted, Transaction, Write, counter,
+            two_phase::{AbortReason, Change, GrantedLock},
         },
+        level::Level,
         transaction::TRANSACTION_BYTES_MAX,
         types::{Entry, Key, LogTime, Revision, Ttl, Value},
     },
@@ -117,6 +118,9 @@ impl Writer<'_> {
         let revision = match (&write.action, &old) {
             (Action::Put(value), _) => self.put(key, held, value, None),
             (Action::PutWithTtl(value, _), _) => self.put(key, held, value, deadline),
+            (Action::PutKeepingTtl(_), None) if self.header.level >= Level::KEPT_DEADLINES_NEED_KEY => {
+                return Ok(CachedOutcome::Conflict { current });
+            }
             (Action::PutKeepingTtl(value), _) => {
                 self.put(key, held, value, deadline_of(Lifetime::Kept, held, self.header.time))
             }
@@ -128,8 +132,8 @@ impl Writer<'_> {
                 self.deadlines.move_row(self.memtables, key, held, deadline);
                 current
             }
-            (Action::Increment(by, _), _) => {
-                return Ok(match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
+            (Action::Increment(by, _, bounds), _) => {
+                return Ok(match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by, *bounds) {
                     Ok(number) => {
                         // An increment's TTL only applies if the increment creates the counter.
                         let deadline = if old.is_some() { held } else { deadline };
@@ -169,6 +173,25 @@ impl Writer<'_> {
         Ok(None)
     }
 
+    /// Finds the transaction's first put that keeps the expiry deadline of an absent key. Such a put would bring an
+    /// expired key back as a permanent one. Keys in `granted` were already checked when the transaction locked them.
+    pub(crate) fn first_absent(
+        &mut self,
+        transaction: &Transaction,
+        granted: &[GrantedLock],
+    ) -> Result<Option<AbortReason>, StoreError> {
+        for (index, mutation) in transaction.mutations.iter().enumerate() {
+            if matches!(mutation.put, Some((_, Lifetime::Kept)))
+                && self.header.level >= Level::KEPT_DEADLINES_NEED_KEY
+                && find_granted(granted, &mutation.key).is_none()
+                && self.read(&mutation.key)?.is_none()
+            {
+                return Ok(Some(AbortReason::Rejected(RejectedWrite::AbsentKey(index))));
+            }
+        }
+        Ok(None)
+    }
+
     /// Executes a transaction on this shard. `bytes` is the transaction's size. `granted` lists the transaction's keys
     /// on other shards, which have locked those keys and perform the operations on them.
     pub(crate) fn run_transaction(
@@ -196,11 +219,14 @@ impl Writer<'_> {
             reads.push(entry);
         }
 
+        if let Some(reason) = self.first_absent(transaction, granted)? {
+            return Ok(reason.into());
+        }
         let computed =
             if transaction.computes() { self.compute(transaction, granted)? } else { Ok(Default::default()) };
         let (topic, counted) = match computed {
             Ok(computed) => computed,
-            Err(refusal) => return Ok(CachedOutcome::Transacted(Box::new(Transacted::Refused(refusal)))),
+            Err(reason) => return Ok(reason.into()),
         };
 
         // Nothing below can reject the transaction, so it writes either all of its keys or none.

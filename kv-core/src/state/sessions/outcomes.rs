@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::model::{
     codec::{CodecError, Reader, put_u8, put_u32, put_u64},
-    command::{CommandOutcome, Previous, Transacted, counter::IncrementError, two_phase::AbortReason},
+    command::{CommandOutcome, Previous, RejectedWrite, Transacted, counter::IncrementError, two_phase::AbortReason},
     refusal::Refusal,
     topic::TopicResult,
     types::{Entry, Revision, Value},
@@ -33,6 +33,8 @@ const TAG_COMMITTED: u8 = 11;
 const TAG_COMMITTED_WITH_READS: u8 = 12;
 const TAG_ABORTED: u8 = 13;
 const TAG_REFUSED: u8 = 14;
+const TAG_OUT_OF_BOUNDS: u8 = 15;
+const TAG_REJECTED: u8 = 16;
 /// Flag in the tag byte of a committed transaction's cached outcome. It indicates that the encoded outcome ends with
 /// the result of a topic command.
 const FLAG_TOPIC: u8 = 128;
@@ -108,6 +110,7 @@ fn transacted_bytes(transacted: &Transacted) -> usize {
     let (revisions, reads, topic) = match transacted {
         Transacted::Committed { revisions, reads, topic } => (revisions, reads, topic),
         Transacted::Unmet { .. } => return 4,
+        Transacted::Rejected(_) => return RejectedWrite::BYTES,
         Transacted::Aborted | Transacted::Refused(_) => return 0,
     };
     let read =
@@ -123,6 +126,7 @@ impl From<AbortReason> for CachedOutcome {
             AbortReason::Unmet { requirement, current } => {
                 Self::Transacted(Box::new(Transacted::Unmet { requirement, current }))
             }
+            AbortReason::Rejected(write) => Self::Transacted(Box::new(Transacted::Rejected(write))),
             AbortReason::Refused(refusal) => Self::Transacted(Box::new(Transacted::Refused(refusal))),
             AbortReason::TooLarge => Self::TooLarge,
             AbortReason::Aborted => Self::Transacted(Box::new(Transacted::Aborted)),
@@ -165,10 +169,17 @@ pub(super) fn encode_outcome(outcome: &CachedOutcome, out: &mut Vec<u8>) {
         }
         CachedOutcome::NotCounted(IncrementError::NoNumber) => head(TAG_NO_NUMBER, 0),
         CachedOutcome::NotCounted(IncrementError::Overflow) => head(TAG_OVERFLOW, 0),
+        CachedOutcome::NotCounted(IncrementError::OutOfBounds { value }) => {
+            head(TAG_OUT_OF_BOUNDS, value.cast_unsigned())
+        }
         CachedOutcome::TooLarge => head(TAG_TOO_LARGE, 0),
 
         CachedOutcome::Transacted(transacted) => match &**transacted {
             Transacted::Refused(refusal) => head(TAG_REFUSED, *refusal as u64),
+            Transacted::Rejected(write) => {
+                head(TAG_REJECTED, 0);
+                write.encode(out);
+            }
             Transacted::Aborted => head(TAG_ABORTED, 0),
             Transacted::Unmet { requirement, current } => {
                 head(TAG_UNMET, current.0);
@@ -213,6 +224,10 @@ pub(super) fn decode_outcome(reader: &mut Reader) -> Result<CachedOutcome, Codec
         (TAG_COUNTED, _) => CachedOutcome::Counted { revision, number: reader.u64()?.cast_signed() },
         (TAG_NO_NUMBER, 0) => CachedOutcome::NotCounted(IncrementError::NoNumber),
         (TAG_OVERFLOW, 0) => CachedOutcome::NotCounted(IncrementError::Overflow),
+        (TAG_OUT_OF_BOUNDS, value) => {
+            CachedOutcome::NotCounted(IncrementError::OutOfBounds { value: value.cast_signed() })
+        }
+        (TAG_REJECTED, 0) => transacted(Transacted::Rejected(RejectedWrite::decode(reader)?)),
         (TAG_TOO_LARGE, 0) => CachedOutcome::TooLarge,
         (TAG_ABORTED, 0) => transacted(Transacted::Aborted),
         (TAG_UNMET, _) => transacted(Transacted::Unmet { requirement: reader.u32()? as usize, current: revision }),

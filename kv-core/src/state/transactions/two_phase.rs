@@ -104,6 +104,10 @@ impl Participant<'_> {
             return Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current }));
         }
 
+        if let Some(reason) = self.writer.first_absent(part, &[])? {
+            return Ok(StepAnswer::NotGranted(reason));
+        }
+
         // Do all reads before taking any lock, because a transaction that exceeds the read limit must not leave locks
         // behind.
         let mut wanted = Vec::with_capacity(keys.len());
@@ -111,20 +115,20 @@ impl Participant<'_> {
         for key in keys {
             let put = part.mutations.iter().find(|mutation| mutation.key == *key).map(|mutation| &mutation.put);
             let is_read = part.reads.contains(key);
-            let by = part.increments.iter().find(|(counter, _)| counter == key).map(|(_, by)| *by);
+            let increment = part.increments.iter().enumerate().find(|(_, increment)| increment.key == *key);
 
             // A put doesn't need the old record. A delete does, because deleting an absent key writes nothing.
-            let old = if is_read || by.is_some() || put == Some(&None) { self.writer.read(key)? } else { None };
-            let added = by.map(|by| counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), by));
+            let old = if is_read || increment.is_some() || put == Some(&None) { self.writer.read(key)? } else { None };
+            let added = increment.map(|(index, increment)| self.writer.sum(index, increment, old.as_ref()));
             let sum = match added.transpose() {
                 Ok(sum) => sum,
-                Err(reason) => return Ok(StepAnswer::NotGranted(AbortReason::Refused(reason.into()))),
+                Err(reason) => return Ok(StepAnswer::NotGranted(reason)),
             };
 
             let intent = match put {
                 Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                 Some(None) if old.is_some() => Intent::Delete,
-                _ => sum.map_or(Intent::Keep, |sum| Intent::Put(counter::value_of(sum), Lifetime::Kept)),
+                _ => sum.map_or(Intent::Keep, |sum| Intent::Put(sum, Lifetime::Kept)),
             };
 
             let entry = old.map(|old| old.entry).filter(|_| is_read);

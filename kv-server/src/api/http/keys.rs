@@ -241,7 +241,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
         key: key.as_bytes().clone(),
         by: call.query.read("increment", number)?.unwrap_or(0),
         ttl_ms: call.query.read("ttl", ttl_millis)?.unwrap_or(0),
-        session: None,
+        ..Default::default()
     };
 
     match call.gateway.call(&call.caller, call.timeout()?, Operation::Increment(increment)).await? {

@@ -8,7 +8,7 @@
 mod tests;
 
 use kv_core::{
-    command::{Action, Condition, Previous, Write},
+    command::{Action, Condition, Increment, Previous, Write},
     error::{Error, ErrorKind},
     io::{Answer, Consistency, Operation, SnapshotRequest},
     ring::position,
@@ -19,9 +19,9 @@ use kv_core::{
 use kv_proto::{
     convert::{
         changes_request_from_wire, changes_to_wire, durability_from_wire, entry_to_wire, error_to_wire,
-        execution_from_wire, page_request_from_wire, page_to_wire, partition_from_wire, session_from_wire,
-        snapshot_answer_to_wire, token_from_wire, token_to_wire, transacted_to_wire, transaction_from_wire, ttl_if_set,
-        wait_from_wire,
+        execution_from_wire, increment_from_wire, page_request_from_wire, page_to_wire, partition_from_wire,
+        session_from_wire, snapshot_answer_to_wire, token_from_wire, token_to_wire, transacted_to_wire,
+        transaction_from_wire, ttl_if_set, wait_from_wire,
     },
     methods::Method,
     v1::{self, op, previous, result},
@@ -58,12 +58,12 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
             let consistency = consistency_from_wire(get.consistency, get.age_ms_max)?;
             Ok(Operation::GetTtl { key: Key::new(get.key)?, consistency })
         }
-        Some(op::Operation::Increment(add)) => sync_write(
-            Key::new(add.key)?,
-            Action::Increment(add.by, ttl_if_set(add.ttl_ms)?),
-            Condition::Always,
-            add.session,
-        ),
+        Some(op::Operation::Increment(request)) => {
+            let v1::IncrementRequest { key, by, ttl_ms, session, bounded_key, at_least, at_most } = request;
+            let Increment { key, by, bounds } =
+                increment_from_wire(v1::Addition { key, by, bounded_key, at_least, at_most })?;
+            sync_write(key, Action::Increment(by, ttl_if_set(ttl_ms)?, bounds), Condition::Always, session)
+        }
 
         Some(op::Operation::Transact(request)) => Ok(Operation::Transact(Box::new(transaction_from_wire(request)?))),
         Some(op::Operation::Changes(request)) => Ok(Operation::Changes(Box::new(changes_request_from_wire(request)?))),
@@ -237,12 +237,12 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
         Call::Delete(delete) => Some(&delete.key),
         Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
         Call::Renew(renew) => Some(&renew.key),
-        Call::Increment(increment) => Some(&increment.key),
+        Call::Increment(add) => Some(if add.key.is_empty() { &add.bounded_key } else { &add.key }),
         Call::Transact(request) => primary_key(request),
         Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
         Call::Execute(request) => match (&request.topic, request.increments.first()) {
             (Some(command), _) => return position_of_partition(&command.partition),
-            (None, Some(addition)) => Some(&addition.key),
+            (None, Some(add)) => Some(if add.key.is_empty() { &add.bounded_key } else { &add.key }),
             (None, None) => request.transaction.as_ref().and_then(primary_key),
         },
         Call::AwaitMessages(wait) => return position_of_partition(&wait.partition),
@@ -334,6 +334,7 @@ pub(crate) fn read_bytes(answer: &result::Result) -> usize {
         }
         result::Result::Transact(v1::TransactResponse {
             outcome: Some(v1::transact_response::Outcome::Committed(committed)),
+            ..
         }) => committed.reads.iter().map(|read| value_bytes(&read.entry)).sum(),
         result::Result::Transact(_)
         | result::Result::Increment(_)

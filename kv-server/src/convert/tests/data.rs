@@ -97,7 +97,13 @@ pub(super) fn operations() -> [op::Operation; 7] {
         op::Operation::PutWithTtl(v1::PutWithTtlRequest { put, ttl_ms: 5, keep_ttl: false }),
         op::Operation::Renew(v1::RenewRequest { key: "k".into(), ttl_ms: 5, if_revision: 2, ..Default::default() }),
         op::Operation::GetTtl(v1::GetRequest { key: "k".into(), ..Default::default() }),
-        op::Operation::Increment(v1::IncrementRequest { key: "k".into(), by: -1, ttl_ms: 5, session: None }),
+        op::Operation::Increment(v1::IncrementRequest {
+            key: "k".into(),
+            by: -1,
+            ttl_ms: 5,
+            session: None,
+            ..Default::default()
+        }),
         op::Operation::Transact(transaction()),
         op::Operation::Changes(changes_request_to_wire(changes_request())),
     ]

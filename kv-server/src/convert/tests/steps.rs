@@ -1,6 +1,7 @@
 //! Generates random two-phase commit steps and step results for the peer message tests.
 
 use fastrand::Rng;
+use kv_core::command::{Increment, counter::Bounds};
 use kv_core::{
     command::{
         Lifetime, Mutation, Transaction,
@@ -28,7 +29,10 @@ pub(super) fn step(random: &mut Rng) -> Step {
         requirements: some(random, |random| (key(random), Revision(random.u64(..)))),
         reads: some(random, key),
         mutations: some(random, mutation),
-        increments: some(random, |random| (key(random), random.i64(..))),
+        increments: some(random, |random| {
+            let bounds = Bounds::new(random.bool().then(|| random.i64(..0)), random.bool().then(|| random.i64(0..)));
+            Increment { key: key(random), by: random.i64(..), bounds: bounds.unwrap() }
+        }),
         ..Transaction::default()
     };
     let bytes = random.usize(..1 << 21);

@@ -47,13 +47,13 @@ impl PendingCharge {
         }
 
         let not_done = match result {
-            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Unmet(unmet)) })) => {
+            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Unmet(unmet)), .. })) => {
                 Some(Error::conflict(Revision(unmet.current)))
             }
-            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Aborted(_)) })) => {
+            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Aborted(_)), .. })) => {
                 Some(Error::not_applied(ErrorKind::Conflict, "the transaction was aborted"))
             }
-            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Refused(_)) })) => {
+            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Refused(_)), .. })) => {
                 Some(Error::invalid("the increment, or the command on a topic, was refused"))
             }
             Ok(Answered::Snapshot(v1::SnapshotResult { state: Some(State::Lost(_)) })) => {

@@ -50,7 +50,7 @@ fn only_a_transaction_that_commits_is_recorded_as_done() {
         ("unmet", Transacted::Unmet(v1::Unmet::default())),
     ] {
         let open = [b"a", b"b"].map(|key| audit.begin(Line { key: Some(key.into()), ..Line::new(user, None, "put") }));
-        let answer = Answered::Transact(v1::TransactResponse { outcome: Some(outcome) });
+        let answer = Answered::Transact(v1::TransactResponse { outcome: Some(outcome), refused_write: None });
         PendingCharge::new(None, open.into(), false).unwrap().settle(&Ok(answer));
     }
     audit.write(&mut sink, true);

@@ -62,7 +62,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     let mut outcomes = Vec::new();
     for id in cluster.nodes() {
         let mut kv = node(&cluster, id).await;
-        let add = v1::IncrementRequest { key: key.clone(), by: -5, ttl_ms: 0, session: stamp(1) };
+        let add = v1::IncrementRequest { key: key.clone(), by: -5, ttl_ms: 0, session: stamp(1), ..Default::default() };
         let counted = kv.increment(with_deadline(add)).await.unwrap().into_inner();
         let Some(Outcome::Committed(committed)) =
             kv.transact(with_deadline(transaction(stamp(2)))).await.unwrap().into_inner().outcome

@@ -150,7 +150,7 @@ async fn an_append_with_a_session_is_stored_once_whichever_node_gets_it() {
         let messages = vec![v1::TopicMessage { value: "once".into(), ..Default::default() }];
         let request = v1::ExecuteRequest {
             transaction: Some(v1::TransactRequest { session, ..Default::default() }),
-            increments: vec![v1::Addition { key: "{t/0}count".into(), by: 1 }],
+            increments: vec![v1::Addition { key: "{t/0}count".into(), by: 1, ..Default::default() }],
             topic: Some(v1::TopicCommand {
                 partition: Some(v1::TopicPartition { topic: "t".into(), ..Default::default() }),
                 action: Some(v1::topic_command::Action::Append(v1::TopicMessages { messages })),
@@ -384,7 +384,7 @@ async fn an_automatic_retry_is_rejected_if_it_could_be_applied_twice() {
     let increment = |session| v1::IncrementRequest { key: "n".into(), by: 1, session, ..Default::default() };
     let execute = |session| v1::ExecuteRequest {
         transaction: Some(v1::TransactRequest { session, ..Default::default() }),
-        increments: vec![v1::Addition { key: "n".into(), by: 1 }],
+        increments: vec![v1::Addition { key: "n".into(), by: 1, ..Default::default() }],
         topic: None,
     };
 

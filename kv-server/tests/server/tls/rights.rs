@@ -289,7 +289,8 @@ fn execute(topic: Option<(&'static str, v1::topic_command::Action)>, counter: Op
         group: "g".into(),
         action: Some(action),
     });
-    let increments = counter.map(|key| v1::Addition { key: key.into(), by: 1 }).into_iter().collect();
+    let increments =
+        counter.map(|key| v1::Addition { key: key.into(), by: 1, ..Default::default() }).into_iter().collect();
     Operation::Execute(Box::new(v1::ExecuteRequest { transaction: None, increments, topic }))
 }
 

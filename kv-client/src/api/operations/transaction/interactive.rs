@@ -154,7 +154,7 @@ fn is_write_conflict(error: &Error, commit: &Transaction) -> bool {
 }
 
 fn sum(value: Option<&Bytes>, by: i64) -> Result<Bytes> {
-    Ok(counter::add(value.map(|value| &value[..]), by).map_err(CoreError::from)?.to_string().into())
+    Ok(counter::add(value.map(|value| &value[..]), by, Default::default()).map_err(CoreError::from)?.to_string().into())
 }
 
 fn time_left(deadline: Instant) -> Duration {
@@ -210,8 +210,7 @@ impl Txn {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = key_of(key.as_ref())?;
         let entry = self.read(key.clone()).await?;
-        let by =
-            lock(&self.state).commit.steps.increments.iter().find(|(counter, _)| *counter == key).map(|(_, by)| *by);
+        let by = lock(&self.state).commit.steps.increments.iter().find(|one| one.key == key).map(|one| one.by);
         let Some(by) = by else { return Ok(entry) };
         Ok(Some(Entry { value: sum(entry.as_ref().map(|entry| &entry.value), by)?, revision: Revision(0) }))
     }
@@ -265,12 +264,12 @@ impl Txn {
                 let (value, lifetime) = steps.mutations.remove(at).put.unzip();
                 let value = sum(value.as_ref().map(|value| value.as_bytes()), by);
                 commit.write(value.and_then(|value| mutation(key, Some((value, Ok(lifetime.unwrap_or_default()))))))
-            } else if let Some(at) = steps.increments.iter().position(|(earlier, _)| earlier.as_bytes() == key) {
+            } else if let Some(at) = steps.increments.iter().position(|earlier| earlier.key.as_bytes() == key) {
                 let by = steps.increments[at]
-                    .1
+                    .by
                     .checked_add(by)
                     .ok_or_else(|| CoreError::from(IncrementError::Overflow).into());
-                commit.with(by, |steps, by| steps.increments[at].1 = by)
+                commit.with(by, |steps, by| steps.increments[at].by = by)
             } else {
                 commit.increment(key, by)
             }
@@ -284,7 +283,7 @@ impl Txn {
 
     fn write(&self, key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) {
         self.change(|mut commit| {
-            commit.steps.increments.retain(|(earlier, _)| earlier.as_bytes() != key);
+            commit.steps.increments.retain(|earlier| earlier.key.as_bytes() != key);
             // Bound the buffered writes: one write over the limit is enough to get the commit rejected.
             commit.steps.mutations.retain(|earlier| earlier.key.as_bytes() != key);
             commit.steps.mutations.truncate(TRANSACTION_KEYS_MAX);

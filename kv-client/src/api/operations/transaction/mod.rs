@@ -131,7 +131,9 @@ impl Transaction {
     /// The first counter that a transaction increments is not locked, so any number of transactions can increment it
     /// concurrently. The exception is a transaction that also publishes or acknowledges topic messages.
     pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
-        self.with(key_of(key.as_ref()), |steps, key| steps.increments.push((key, by)))
+        self.with(key_of(key.as_ref()), |steps, key| {
+            steps.increments.push(command::Increment { key, by, bounds: Default::default() })
+        })
     }
 
     pub(crate) fn on_topic(mut self, step: Result<impl TopicStep>) -> Self {
@@ -195,7 +197,7 @@ impl Transaction {
         let is_changed = |(key, revision): &&(Key, Revision)| {
             // Deleting an absent key doesn't change its revision.
             let changes_it = |write: &Mutation| write.key == *key && (write.put.is_some() || *revision != Revision(0));
-            steps.mutations.iter().any(changes_it) || steps.increments.iter().any(|(counter, _)| counter == key)
+            steps.mutations.iter().any(changes_it) || steps.increments.iter().any(|increment| increment.key == *key)
         };
         steps.requirements.iter().filter(is_changed).map(|(key, _)| key.as_bytes().clone()).collect()
     }
@@ -280,6 +282,7 @@ impl Transaction {
                 Answer::Transacted(Transacted::Unmet { requirement, current }) => {
                     Err(self.unmet_requirement_error(requirement, current))
                 }
+                Answer::Transacted(Transacted::Rejected(write)) => Err(kv_core::error::Error::from(write).into()),
                 Answer::Transacted(Transacted::Aborted) => Ok(None),
                 other => Err(unexpected_answer(&other)),
             };

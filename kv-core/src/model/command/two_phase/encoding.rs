@@ -8,7 +8,7 @@ use super::{
 };
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
-    command::Transaction,
+    command::{RejectedWrite, Transaction},
     error::ErrorKind,
     refusal::Refusal,
     topic::TopicResult,
@@ -224,6 +224,10 @@ fn put_abort_reason(out: &mut Vec<u8>, reason: AbortReason) {
         AbortReason::Aborted => put_u8(out, 1),
         AbortReason::TooLarge => put_u8(out, 2),
         AbortReason::Refused(refusal) => out.extend([4, refusal as u8]),
+        AbortReason::Rejected(write) => {
+            put_u8(out, 5);
+            write.encode(out);
+        }
         AbortReason::Unmet { requirement, current } => {
             put_u8(out, 3);
             put_varint(out, requirement as u64);
@@ -238,6 +242,7 @@ fn abort_reason(reader: &mut Reader) -> Decoded<AbortReason> {
         2 => Ok(AbortReason::TooLarge),
         3 => Ok(AbortReason::Unmet { requirement: decode_bounded_size(reader)?, current: Revision(reader.varint()?) }),
         4 => Refusal::of(reader.u8()?.into()).map(AbortReason::Refused),
+        5 => RejectedWrite::decode(reader).map(AbortReason::Rejected),
         _ => Err(CodecError("a known reason")),
     }
 }

@@ -32,8 +32,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::encoding::{decode_step_result, encode_step_result};
-use super::{SessionStamp, Transacted, Transaction};
+use super::{RejectedWrite, SessionStamp, Transacted, Transaction};
 use crate::model::{
+    counter::IncrementError,
     error::ErrorKind,
     level::Level,
     refusal::Refusal,
@@ -169,7 +170,9 @@ pub enum AbortReason {
         /// The current revision of the requirement's key, or 0 if the key doesn't exist.
         current: Revision,
     },
-    /// The shard rejected a counter increment or a topic command that was part of the transaction.
+    /// A shard rejected one of the transaction's writes.
+    Rejected(RejectedWrite),
+    /// The shard rejected the transaction's topic command. Below feature level 6, this also reports a failed increment.
     Refused(Refusal),
     /// The transaction would read too much data.
     TooLarge,
@@ -296,8 +299,26 @@ impl From<Transacted> for Decision {
         match transacted {
             Transacted::Committed { revisions, reads, topic } => Self::Committed { revisions, reads, topic },
             Transacted::Unmet { requirement, current } => Self::NotDone(AbortReason::Unmet { requirement, current }),
+            Transacted::Rejected(write) => Self::NotDone(AbortReason::Rejected(write)),
             Transacted::Refused(refusal) => Self::NotDone(AbortReason::Refused(refusal)),
             Transacted::Aborted => Self::NotDone(AbortReason::Aborted),
+        }
+    }
+}
+
+impl AbortReason {
+    /// Returns the reason to report for a rejected write in a shard at feature level `level`. Below level 6, only an
+    /// increment without bounds can be rejected, and the reason doesn't identify it.
+    #[must_use]
+    pub fn of_write(write: RejectedWrite, level: Level) -> Self {
+        match write {
+            RejectedWrite::Increment(_, IncrementError::NoNumber) if level < RejectedWrite::LEVEL => {
+                Self::Refused(Refusal::NoNumber)
+            }
+            RejectedWrite::Increment(_, IncrementError::Overflow) if level < RejectedWrite::LEVEL => {
+                Self::Refused(Refusal::Overflow)
+            }
+            write => Self::Rejected(write),
         }
     }
 }
@@ -384,6 +405,7 @@ impl Step {
     pub fn level(&self) -> Level {
         match self {
             Self::Prepare(Prepare { is_read_only: true, .. }) => Level::READ_ONLY_PREPARES,
+            Self::Resolve(Resolve { reason: AbortReason::Rejected(_), .. }) => RejectedWrite::LEVEL,
             step => step.transaction().map_or(Level::MEMBERS, Transaction::level),
         }
     }
@@ -403,7 +425,7 @@ impl Step {
     /// Returns an upper bound on the step's encoded size in bytes.
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {
-        let keys = self.transaction().map_or(0, |transaction| 16 * transaction.keys().count() + transaction.bytes());
+        let keys = self.transaction().map_or(0, Transaction::estimated_encoded_bytes);
         let locks = match self {
             Self::Prepare(_) => 0,
             Self::Decide(decide) => decide.granted.iter().map(|granted| 32 + granted.bytes()).sum(),

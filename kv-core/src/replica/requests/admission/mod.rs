@@ -494,6 +494,10 @@ fn kind_of(transaction: &Transaction) -> WriteKind {
 /// Returns the durability that the client requested, or else the cluster default. The default only applies to writes
 /// that can be async. All others default to sync.
 fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) -> Durability {
+    // This put fails if its key is absent, which is only known once it is applied.
+    if matches!(write.action, Action::PutKeepingTtl(_)) {
+        return Durability::Sync;
+    }
     let can_be_async = write.condition == Condition::Always && !write.return_previous && !write.action.has_result();
     asked.unwrap_or(if can_be_async { default } else { Durability::Sync })
 }

@@ -80,7 +80,7 @@ mod tests {
             entry_commands(vec![Command::Write(write); 1_000].iter(), 32 << 20)
         };
         assert_eq!(commands_per_entry(Action::Renew(Ttl::from_millis(1).unwrap())), 32);
-        assert!((240..256).contains(&commands_per_entry(Action::Increment(1, None))));
+        assert!((240..256).contains(&commands_per_entry(Action::Increment(1, None, Default::default()))));
         assert_eq!(commands_per_entry(Action::Put(Value::default())), 1_000);
     }
 }

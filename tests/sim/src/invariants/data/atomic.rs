@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use kv_core::{
     command::{Command, CommandOutcome, Previous, Transacted, encode_batch},
+    counter::IncrementError,
     error::{Error, ErrorKind, Outcome},
     io::Answer,
     types::{LogIndex, Term},
@@ -111,8 +112,13 @@ impl AtomicityChecker {
                 _ => told == ran,
             },
             (Ok(_), _) => false,
+            (Err(error), Some(CommandOutcome::IncrementFailed(IncrementError::OutOfBounds { value })))
+                if error.outcome() == Outcome::NotApplied =>
+            {
+                error.kind() == ErrorKind::Conflict && error.counter() == Some(*value)
+            }
             (Err(error), ran) if error.kind() == ErrorKind::Conflict => {
-                *ran == error.current().map(|current| CommandOutcome::Conflict { current })
+                error.counter().is_none() && *ran == error.current().map(|current| CommandOutcome::Conflict { current })
             }
             (Err(error), _) if error.outcome() == Outcome::Unknown => true,
             (Err(error), Some(CommandOutcome::IncrementFailed(_) | CommandOutcome::TooLarge)) => {

@@ -32,7 +32,7 @@ impl BackupChecker {
     pub fn ran(&mut self, transaction: &Transaction, outcome: &Transacted) {
         if let Transacted::Committed { revisions, .. } = outcome {
             let keys = transaction.mutations.iter().map(|mutation| mutation.key.clone());
-            let keys = keys.chain(transaction.increments.iter().map(|(key, _)| key.clone()));
+            let keys = keys.chain(transaction.increments.iter().map(|increment| increment.key.clone()));
             self.transactions.push(keys.zip(revisions.iter().copied()).filter(|(_, at)| *at > Revision(0)).collect());
         }
     }

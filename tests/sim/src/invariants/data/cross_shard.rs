@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 
 use kv_core::{
     command::{
-        Command, Transacted, Transaction, encode_batch,
+        Command, Increment, Lifetime, RejectedWrite, Transacted, Transaction, encode_batch,
         two_phase::{Decide, LockId},
     },
+    counter::{self, IncrementError},
     error::{Error, Outcome},
     io::Answer,
     refusal::Refusal,
@@ -21,7 +22,10 @@ use kv_core::{
 };
 use kv_judge::history::Moment;
 
-use crate::invariants::facts::versions::{Version, Versions, count_before};
+use crate::invariants::facts::{
+    counters,
+    versions::{Version, Versions, count_before},
+};
 
 /// Checks that cross-shard transactions are atomic, and maintains the true version history of all keys.
 #[derive(Debug, Default)]
@@ -52,11 +56,10 @@ fn revision_of(version: Option<&Version>) -> Revision {
     version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
 }
 
-/// Returns a counter's value after adding `by` to the given version. An absent key counts as 0.
-fn sum_of(version: Option<&Version>, by: i64) -> Result<Value, Refusal> {
-    let text = version.filter(|version| version.exists()).map_or(&b"0"[..], |version| version.change.value.as_bytes());
-    let number: i64 = String::from_utf8_lossy(text).parse().map_err(|_| Refusal::NoNumber)?;
-    Ok(Value::new(number.checked_add(by).ok_or(Refusal::Overflow)?.to_string()).expect("a number is short"))
+/// Returns a counter's value after applying `increment` to the given version.
+fn sum_of(version: Option<&Version>, increment: &Increment) -> Result<Value, IncrementError> {
+    let value = version.filter(|version| version.exists()).map(|version| &version.change.value);
+    counters::sum(value, increment.by, increment.bounds).map(counter::value_of)
 }
 
 impl CrossShardChecker {
@@ -126,9 +129,10 @@ impl CrossShardChecker {
         // The locked keys logically change at this commit point, even though their shards only write them later.
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
             let mutation = transaction.mutations.iter().find(|mutation| mutation.key == lock.key);
-            let put = match transaction.increments.iter().find(|(key, _)| *key == lock.key) {
-                Some((key, by)) => {
-                    Some(sum_of(versions.of(key).last(), *by).map_err(|why| format!("{key:?}: {why:?}"))?)
+            let put = match transaction.increments.iter().find(|increment| increment.key == lock.key) {
+                Some(increment) => {
+                    let sum = sum_of(versions.of(&lock.key).last(), increment);
+                    Some(sum.map_err(|why| format!("{increment:?} commits despite {why:?}"))?)
                 }
                 None => mutation.ok_or("a lock writes what its transaction does not")?.put.clone().map(|put| put.0),
             };
@@ -178,16 +182,32 @@ impl CrossShardChecker {
             Ok(other) => return Err(format!("a transaction is answered with {other:?}")),
         };
 
+        // A rejection must be justified by a version that the key had at some time during the call.
+        let since_the_call = |key: &Key| {
+            let all = self.versions.of(key);
+            (count_before(all, call.at)..=all.len()).map(|count| all[..count].last())
+        };
+        let could_fail = |increment: &Increment, reason: IncrementError| {
+            since_the_call(&increment.key).any(|version| sum_of(version, increment) == Err(reason))
+        };
         let is_correct = match (reported, &call.committed) {
             (
                 Transacted::Committed { revisions, reads: None, topic },
                 Some(Transacted::Committed { revisions: ran, topic: result, .. }),
             ) => revisions == ran && topic == result,
-            (Transacted::Refused(refusal @ (Refusal::NoNumber | Refusal::Overflow)), None) => {
-                transaction.increments.iter().any(|(key, by)| {
-                    let all = self.versions.of(key);
-                    (count_before(all, call.at)..=all.len())
-                        .any(|count| sum_of(all[..count].last(), *by) == Err(*refusal))
+            (Transacted::Refused(Refusal::NoNumber), None) => {
+                transaction.increments.iter().any(|increment| could_fail(increment, IncrementError::NoNumber))
+            }
+            (Transacted::Refused(Refusal::Overflow), None) => {
+                transaction.increments.iter().any(|increment| could_fail(increment, IncrementError::Overflow))
+            }
+            (Transacted::Rejected(RejectedWrite::Increment(index, reason)), None) => {
+                transaction.increments.get(*index).is_some_and(|increment| could_fail(increment, *reason))
+            }
+            (Transacted::Rejected(RejectedWrite::AbsentKey(index)), None) => {
+                transaction.mutations.get(*index).is_some_and(|mutation| {
+                    matches!(mutation.put, Some((_, Lifetime::Kept)))
+                        && since_the_call(&mutation.key).any(|version| revision_of(version) == Revision(0))
                 })
             }
             // The topic checker already verified the reason for the rejection.
@@ -195,9 +215,7 @@ impl CrossShardChecker {
             (Transacted::Aborted, None) => true,
             (Transacted::Unmet { requirement, current }, None) => {
                 transaction.requirements.get(*requirement).is_some_and(|(key, required)| {
-                    let all = self.versions.of(key);
-                    let mut since_the_call = count_before(all, call.at)..=all.len();
-                    current != required && since_the_call.any(|count| revision_of(all[..count].last()) == *current)
+                    current != required && since_the_call(key).any(|version| revision_of(version) == *current)
                 })
             }
             (reported, committed) => Some(reported) == committed.as_ref(),
@@ -260,13 +278,15 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_increment_and_an_invented_overflow_are_refused() {
+    fn a_lost_increment_and_an_invented_rejection_are_refused() {
         let counter = |text: &'static str, revision| Event {
             value: Value::new(text).unwrap(),
             ..event(EventKind::Put, "b", revision)
         };
         let (_, mut decide, outcome) = called();
-        decide.transaction = Transaction { increments: vec![(Key::new("b").unwrap(), 3)], ..Transaction::default() };
+        let bounds = counter::Bounds::new(None, Some(7)).unwrap();
+        let increments = vec![Increment { key: Key::new("b").unwrap(), by: 3, bounds }];
+        decide.transaction = Transaction { increments, ..Transaction::default() };
         let called = || {
             let mut checker = CrossShardChecker::default();
             checker.changed(at(1), &counter("4", 1)).unwrap();
@@ -279,6 +299,18 @@ mod tests {
             assert_eq!(checker.freed(decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(), is_correct, "{sum}");
         }
         called().answered(&decide.transaction, &response(Transacted::Refused(Refusal::Overflow))).expect_err("7 fits");
+
+        let rejected =
+            |value| response(Transacted::Rejected(RejectedWrite::Increment(0, IncrementError::OutOfBounds { value })));
+        called().answered(&decide.transaction, &rejected(4)).expect_err("7 is within the bound");
+        let raised = || {
+            let mut checker = called();
+            checker.changed(at(3), &counter("5", 2)).unwrap();
+            checker
+        };
+        assert_eq!(raised().answered(&decide.transaction, &rejected(5)), Ok(()));
+        raised().answered(&decide.transaction, &rejected(6)).expect_err("the counter never was 6");
+        raised().committed(at(4), &decide, &outcome).expect_err("8 is out of bounds");
     }
 
     #[test]

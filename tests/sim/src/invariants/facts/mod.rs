@@ -6,6 +6,7 @@
 //! acknowledgements come from the messages that it sends. After every event, the simulator reports a [`Fact::View`] for
 //! each replica whose view changed.
 
+pub mod counters;
 pub mod groups;
 pub mod logs;
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
     codec::{put_u32, put_u64},
-    command::{CommandOutcome, Previous, SessionStamp, Transacted},
+    command::{CommandOutcome, Previous, RejectedWrite, SessionStamp, Transacted},
     counter::IncrementError,
     state::{
         record::{codec::session_key, digest::RecordSum},
@@ -265,10 +265,22 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
         CommandOutcome::Incremented { revision, number } => (6, revision.0, number.to_le_bytes().to_vec()),
         CommandOutcome::IncrementFailed(IncrementError::NoNumber) => (7, 0, Vec::new()),
         CommandOutcome::IncrementFailed(IncrementError::Overflow) => (8, 0, Vec::new()),
+        CommandOutcome::IncrementFailed(IncrementError::OutOfBounds { value }) => {
+            (15, value.cast_unsigned(), Vec::new())
+        }
         CommandOutcome::TooLarge => (9, 0, Vec::new()),
         CommandOutcome::Transacted(transacted) => match &**transacted {
             Transacted::Aborted => (13, 0, Vec::new()),
             Transacted::Unmet { requirement, current } => (10, current.0, count(*requirement)),
+            Transacted::Rejected(write) => {
+                let (code, index, counter) = match *write {
+                    RejectedWrite::Increment(index, IncrementError::NoNumber) => (1, index, 0),
+                    RejectedWrite::Increment(index, IncrementError::Overflow) => (2, index, 0),
+                    RejectedWrite::Increment(index, IncrementError::OutOfBounds { value }) => (11, index, value),
+                    RejectedWrite::AbsentKey(index) => (12, index, 0),
+                };
+                (16, 0, [&[code][..], &count(index), &counter.to_le_bytes()].concat())
+            }
             Transacted::Refused(refusal) => (14, *refusal as u64, Vec::new()),
             Transacted::Committed { revisions, reads, topic } => {
                 let mut rest: Vec<u8> = revisions.iter().flat_map(|revision| revision.0.to_le_bytes()).collect();

@@ -1,6 +1,7 @@
 //! Valid commands, shard maps and records, whose encodings seed the fuzz targets in [`super::codecs`].
 
 use bytes::Bytes;
+use kv_core::command::{Increment, counter::Bounds};
 use kv_core::{
     bootstrap::{BootstrapRecord, Member},
     command::{Action, ClusterCommand, Command, Condition, JoiningNode, Mutation, SessionStamp, Transaction, Write},
@@ -147,10 +148,15 @@ fn data_commands() -> Vec<Command> {
         ..Transaction::default()
     };
 
+    let bounds = Bounds::new(Some(0), Some(9)).unwrap();
+    let increments = [Bounds::NONE, bounds].map(|bounds| Increment { key: key(), by: -1, bounds }).into();
+    let sale = Command::Transact(Box::new(Transaction { increments, ..Transaction::default() }));
+
     let actions = [
         Action::PutWithTtl(Value::default(), ttl),
         Action::Renew(ttl),
-        Action::Increment(-2, None),
+        Action::Increment(-2, None, Bounds::NONE),
+        Action::Increment(-2, Some(ttl), bounds),
         Action::PutKeepingTtl(Value::default()),
         Action::Persist,
     ];
@@ -162,8 +168,12 @@ fn data_commands() -> Vec<Command> {
         session: None,
     });
 
-    let others =
-        [Command::Time(LogTime(9)), Command::Expire(vec![(LogTime(8), key())]), Command::Transact(transaction.into())];
+    let others = [
+        Command::Time(LogTime(9)),
+        Command::Expire(vec![(LogTime(8), key())]),
+        Command::Transact(transaction.into()),
+        sale,
+    ];
     writes.into_iter().map(Command::Write).chain(others).collect()
 }
 

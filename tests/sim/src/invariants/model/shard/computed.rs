@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use kv_core::{
-    command::Transaction,
-    counter,
+    command::{Increment, Lifetime, RejectedWrite, Transaction, two_phase::AbortReason},
+    counter::{self, IncrementError},
     level::Level,
     refusal::Refusal,
     topic::{ExpiredKey, KeyKind, Moment, Partition, PlannedWrite, Slot, TopicCommand, TopicResult, after_expiry},
@@ -17,7 +17,7 @@ use kv_core::{
 
 use super::Shard;
 use crate::invariants::{
-    facts::{TopicRun, TopicStep},
+    facts::{TopicRun, TopicStep, counters},
     model::Effect,
 };
 
@@ -30,13 +30,36 @@ impl Shard {
         })
     }
 
-    /// Computes the value of each counter after its increment, without writing it.
-    pub(super) fn sums(&self, increments: &[(Key, i64)]) -> Result<Vec<(Key, Value)>, Refusal> {
-        let sum = |(key, by): &(Key, i64)| {
-            let old = self.entries.get(key).map(|old| &old.entry.value.as_bytes()[..]);
-            Ok((key.clone(), counter::value_of(counter::add(old, *by)?)))
+    /// Checks that no put of the transaction keeps the deadline of an absent key, which is allowed below level 6.
+    pub(super) fn check_kept_deadlines(&self, transaction: &Transaction) -> Result<(), AbortReason> {
+        let absent = transaction.mutations.iter().position(|mutation| {
+            matches!(mutation.put, Some((_, Lifetime::Kept))) && !self.entries.contains_key(&mutation.key)
+        });
+        match absent {
+            Some(index) if self.level() >= Level(6) => Err(AbortReason::Rejected(RejectedWrite::AbsentKey(index))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Computes the value of each counter after its increment, without writing it. Each increment comes with its index
+    /// in its transaction.
+    pub(super) fn sums<'a>(
+        &self,
+        increments: impl IntoIterator<Item = (usize, &'a Increment)>,
+    ) -> Result<Vec<(Key, Value)>, AbortReason> {
+        let sum = |(index, Increment { key, by, bounds }): (usize, &Increment)| match counters::sum(
+            self.entries.get(key).map(|old| &old.entry.value),
+            *by,
+            *bounds,
+        ) {
+            Ok(sum) => Ok((key.clone(), counter::value_of(sum))),
+            Err(reason) if self.level() >= Level(6) => {
+                Err(AbortReason::Rejected(RejectedWrite::Increment(index, reason)))
+            }
+            Err(IncrementError::NoNumber) => Err(AbortReason::Refused(Refusal::NoNumber)),
+            Err(_) => Err(AbortReason::Refused(Refusal::Overflow)),
         };
-        increments.iter().map(sum).collect()
+        increments.into_iter().map(sum).collect()
     }
 
     /// Executes a transaction's topic command, if any, and then its counter increments. Returns the topic command's
@@ -44,9 +67,10 @@ impl Shard {
     pub(super) fn compute(
         &mut self,
         transaction: &Transaction,
-    ) -> Result<(Option<TopicResult>, Vec<Revision>), Refusal> {
-        let sums = self.sums(&transaction.increments)?;
-        let result = transaction.topic.as_ref().map(|command| self.run_on_topic(command)).transpose()?;
+    ) -> Result<(Option<TopicResult>, Vec<Revision>), AbortReason> {
+        let sums = self.sums(transaction.increments.iter().enumerate())?;
+        let result = transaction.topic.as_ref().map(|command| self.run_on_topic(command));
+        let result = result.transpose().map_err(AbortReason::Refused)?;
         let put = |(key, sum): &(Key, Value)| self.put(key, sum, self.entries.get(key).and_then(|old| old.deadline));
         Ok((result, sums.iter().map(put).collect()))
     }

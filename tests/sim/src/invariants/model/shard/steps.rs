@@ -95,11 +95,11 @@ impl Shard {
             }
         }
 
-        let mut increments = part.increments.clone();
-        increments.sort();
-        let sums = match self.sums(&increments) {
+        let mut increments: Vec<_> = part.increments.iter().enumerate().collect();
+        increments.sort_by_key(|(_, increment)| &increment.key);
+        let sums = match self.check_kept_deadlines(part).and_then(|()| self.sums(increments)) {
             Ok(sums) => sums,
-            Err(refusal) => return StepAnswer::NotGranted(AbortReason::Refused(refusal)),
+            Err(reason) => return StepAnswer::NotGranted(reason),
         };
 
         let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
@@ -153,6 +153,9 @@ impl Shard {
             Transacted::Committed { revisions, reads, topic } => {
                 (revisions.into_iter(), reads.into_iter().flatten(), topic)
             }
+            Transacted::Rejected(write) => {
+                return outcome_of(AbortReason::Rejected(write.in_whole(&own, whole).expect("it is a part")));
+            }
             Transacted::Refused(refusal) => return outcome_of(AbortReason::Refused(refusal)),
             Transacted::Unmet { requirement, current } => {
                 let requirement = whole.requirements.iter().position(|one| *one == own.requirements[requirement]);
@@ -166,7 +169,7 @@ impl Shard {
             None => revisions.next(),
         };
         let read = |key: &Key| lock_of(key).map(|lock| lock.entry.clone()).or_else(|| reads.next());
-        let counters = whole.increments.iter().map(|(key, _)| key);
+        let counters = whole.increments.iter().map(|increment| &increment.key);
         let revisions =
             whole.mutations.iter().map(|mutation| &mutation.key).chain(counters).filter_map(revision).collect();
         let committed =
@@ -246,9 +249,10 @@ impl Shard {
     }
 }
 
-fn outcome_of(reason: AbortReason) -> CommandOutcome {
+pub(super) fn outcome_of(reason: AbortReason) -> CommandOutcome {
     CommandOutcome::Transacted(Box::new(match reason {
         AbortReason::Unmet { requirement, current } => Transacted::Unmet { requirement, current },
+        AbortReason::Rejected(write) => Transacted::Rejected(write),
         AbortReason::Refused(refusal) => Transacted::Refused(refusal),
         AbortReason::Aborted => Transacted::Aborted,
         AbortReason::TooLarge => return CommandOutcome::TooLarge,

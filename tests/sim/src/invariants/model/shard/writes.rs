@@ -6,15 +6,19 @@ use kv_core::{
         transaction::TRANSACTION_BYTES_MAX,
     },
     counter,
+    level::Level,
     state::record::codec::StoredEntry,
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
     watch::{Event, EventKind},
 };
 
-use super::Shard;
-use crate::invariants::model::{
-    Effect,
-    sessions::{CommandPosition, SessionLookup},
+use super::{Shard, steps::outcome_of};
+use crate::invariants::{
+    facts::counters,
+    model::{
+        Effect,
+        sessions::{CommandPosition, SessionLookup},
+    },
 };
 
 impl Shard {
@@ -62,6 +66,9 @@ impl Shard {
         let revision = match (&write.action, &old) {
             _ if !holds => return CommandOutcome::Conflict { current },
             (Action::Renew(_) | Action::Persist, None) => return CommandOutcome::Conflict { current },
+            (Action::PutKeepingTtl(_), None) if self.level() >= Level(6) => {
+                return CommandOutcome::Conflict { current };
+            }
             (Action::Delete, _) => self.remove(key, EventKind::Delete),
             (Action::Put(value), _) if write.condition == Condition::Always && !write.return_previous => {
                 self.put(key, value, None)
@@ -76,8 +83,8 @@ impl Shard {
                 self.set_entry(key, Some(StoredEntry { deadline, entry: old.entry.clone() }));
                 current
             }
-            (Action::Increment(by, ttl), _) => {
-                let number = match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
+            (Action::Increment(by, ttl, bounds), _) => {
+                let number = match counters::sum(old.as_ref().map(|old| &old.entry.value), *by, *bounds) {
                     Ok(number) => number,
                     Err(reason) => return CommandOutcome::IncrementFailed(reason),
                 };
@@ -112,9 +119,9 @@ impl Shard {
             return CommandOutcome::TooLarge;
         }
 
-        let (topic, counted) = match self.compute(transaction) {
+        let (topic, counted) = match self.check_kept_deadlines(transaction).and_then(|()| self.compute(transaction)) {
             Ok(computed) => computed,
-            Err(refusal) => return CommandOutcome::Transacted(Box::new(Transacted::Refused(refusal))),
+            Err(reason) => return outcome_of(reason),
         };
         let revisions = transaction.mutations.iter().map(|mutation| match &mutation.put {
             None => self.remove(&mutation.key, EventKind::Delete),

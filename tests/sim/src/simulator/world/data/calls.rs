@@ -1,7 +1,8 @@
 //! Generates transactions, increments and writes with a TTL. Every call in a run is unique.
 
 use kv_core::{
-    command::{Action, Command, Condition, Lifetime, Mutation, Transaction, Write},
+    command::{Action, Command, Condition, Increment, Lifetime, Mutation, Transaction, Write},
+    counter::Bounds,
     error::{Error, ErrorKind},
     io::{Answer, Operation},
     types::{Durability, Key, Revision, Ttl, Value},
@@ -19,10 +20,8 @@ impl DataClients {
             0..=2 => return Operation::Transact(Box::new(self.draw_transaction(tag, ttl))),
             3 | 4 => {
                 key = if self.rng.u32(..8) > 0 { self::key(tag, 0) } else { key };
-                Action::Increment(
-                    self.last as i64 * if self.rng.bool() { 1 } else { -1 },
-                    self.rng.bool().then_some(ttl),
-                )
+                let by = self.last as i64 * if self.rng.bool() { 1 } else { -1 };
+                Action::Increment(by, self.rng.bool().then_some(ttl), self.draw_bounds(&key, by))
             }
             6 if self.keeps_deadlines && self.rng.bool() => Action::Persist,
             7 if self.keeps_deadlines && self.rng.bool() => Action::PutKeepingTtl(self.value(0)),
@@ -92,6 +91,11 @@ fn command_of(operation: &Operation) -> Command {
 
 impl World {
     pub(super) fn begin_call(&mut self, client: usize) {
+        let ttl = Ttl::from_millis(self.plan.data.ttl_millis_max).expect("the plan's times are short");
+        if let Some(sale) = self.data.draw_sale(self.plan.data.spread_percent, ttl) {
+            self.transact(client, sale);
+            return;
+        }
         if self.plan.data.partitions > 0 && self.data.rng.u32(..3) == 0 {
             return self.begin_increments(client);
         }
@@ -109,9 +113,10 @@ impl World {
         let rng = &mut self.data.rng;
         let tag = rng.usize(..KEYS.0);
         let by = if rng.u32(..10) == 0 { i64::MAX - last as i64 } else { last as i64 };
-        let mut increments = vec![(key(tag, 0), by)];
+        let mut increments = vec![Increment { key: key(tag, 0), by, bounds: Bounds::NONE }];
         if rng.u32(..100) < self.plan.data.spread_percent {
-            increments.push((key((tag + rng.usize(1..KEYS.0)) % KEYS.0, 0), -by));
+            let key = key((tag + rng.usize(1..KEYS.0)) % KEYS.0, 0);
+            increments.push(Increment { key, by: -by, bounds: Bounds::NONE });
         }
         let ttl = Ttl::from_millis(rng.u64(1..=self.plan.data.ttl_millis_max)).expect("the plan's times are short");
         self.transact(client, Transaction { increments, ..Transaction::default() });

@@ -8,6 +8,7 @@
 //! *Never produced*: a transaction near its size limits, more changes than fit in one response, or a watch that runs
 //! through a cluster recovery.
 
+mod bounds;
 mod calls;
 mod cross_shard;
 pub(crate) mod forger;
@@ -111,6 +112,8 @@ pub(crate) struct DataClients {
     /// Whether generated writes may use the options to keep or remove a key's expiry deadline. False if the run has
     /// older builds, since the cluster would just reject such writes.
     keeps_deadlines: bool,
+    /// The random stream for the bounds of increments, or `None` if the run never supports bounds.
+    bounds_rng: Option<fastrand::Rng>,
 }
 
 impl DataClients {
@@ -133,6 +136,8 @@ impl DataClients {
             lateness: LatenessChecker::default(),
             tables: Vec::new(),
             is_after_loss: false,
+            bounds_rng: (plan.members.newest() >= kv_core::level::Level::BOUNDED_INCREMENTS)
+                .then(|| plan.stream("bounds")),
             keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::KEPT_DEADLINES,
         }
     }

@@ -3,7 +3,8 @@
 use fastrand::Rng;
 use kv_core::{
     checkpoint::STEP_RECORDS_MAX,
-    command::{Lifetime, Mutation, Transaction},
+    command::{Increment, Lifetime, Mutation, Transaction},
+    counter::Bounds,
     io::Operation,
     ring,
     topic::{
@@ -127,12 +128,13 @@ impl CallGenerator<'_> {
     fn with_writes(&mut self, action: TopicAction) -> Transaction {
         let mut transaction = self.command(action);
         let by = self.number as i64;
+        let increment = |key| Increment { key, by, bounds: Bounds::NONE };
         if self.rng.bool() {
             let tag = ring::hash_tag(self.partition.head().as_bytes()).escape_ascii();
-            transaction.increments.push((Key::new(format!("{{{tag}}}total")).expect("it is short"), by));
+            transaction.increments.push(increment(Key::new(format!("{{{tag}}}total")).expect("it is short")));
             if self.is_cross_shard() {
                 let total = Key::new(format!("{{t{}}}total", self.rng.usize(..KEYS.0))).expect("it is short");
-                transaction.increments.extend(self.rng.bool().then_some((total, by)));
+                transaction.increments.extend(self.rng.bool().then_some(increment(total)));
                 transaction.mutations.push(self.put());
             }
         }
