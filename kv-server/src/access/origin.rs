@@ -37,11 +37,11 @@ impl Origin {
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.0.as_deref()?.address()
+        self.0.as_deref()?.address
     }
 
     pub(super) fn credentials(&self) -> Option<&Credentials> {
-        self.0.as_deref()?.credentials()
+        self.0.as_deref()?.credentials.get()
     }
 }
 

@@ -206,7 +206,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         closed.clients.cancelled().await;
         closed.http_data.cancelled().await;
         // With TLS, other nodes forward calls through the peer port.
-        while shared.clients.streams.any_from_node() {
+        while shared.clients.streams.all().iter().any(|stream| stream.is_from_node() && !stream.is_closed()) {
             sleep(STREAMS_POLL_INTERVAL).await;
         }
     };
@@ -216,10 +216,10 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
 
     // Flush queued responses before closing their streams. Peer connections are closed last, since open calls may need
     // them.
-    shared.clients.streams.for_each(|sink| {
-        sink.flush();
-        sink.close(None);
-    });
+    for stream in shared.clients.streams.all() {
+        stream.flush();
+        stream.close(None);
+    }
     shared.lifecycle.closing_last.cancel();
     // Any clients that are still connected are disconnected when the process exits.
     let _closed = timeout(PEER_CLOSE_TIMEOUT, closed.peers.cancelled()).await;

@@ -8,8 +8,8 @@ use crate::{
     config::memory_budget::MemoryBudget,
     convert::{map_to_wire, map_to_wire_since},
     net::{
-        admission::PortMemory,
-        replies::{mailbox::WatchLimits, response_stream::OpenStreams},
+        admission::{PortMemory, WeakList},
+        replies::{mailbox::WatchLimits, response_stream::ResponseSender},
     },
     telemetry::metrics::Metrics,
 };
@@ -19,16 +19,16 @@ pub(crate) struct Clients {
     /// Tracks the memory held by client connections.
     pub(crate) memory: Arc<PortMemory>,
     /// The open batch streams of all clients.
-    pub(crate) streams: OpenStreams,
+    pub(crate) streams: WeakList<ResponseSender>,
     /// Counts and limits the watches of all clients.
-    pub(crate) watches: Arc<WatchLimits>,
+    pub(crate) watches: WatchLimits,
 }
 
 impl Clients {
     pub(super) fn new(budget: &MemoryBudget, metrics: &Metrics) -> Self {
         Self {
             memory: PortMemory::new(budget.unread_bytes_max, metrics.unread_closed()),
-            streams: OpenStreams::default(),
+            streams: WeakList::new(),
             watches: WatchLimits::new(budget.scale_permille, metrics),
         }
     }
@@ -38,8 +38,8 @@ impl Clients {
     pub(crate) fn push_map(&self, map: &CheckedMap, since: MapVersion) {
         let changes = map_to_wire_since(map, since);
         let whole = LazyCell::new(|| map_to_wire(map.map()));
-        self.streams.for_each(|stream| {
+        for stream in self.streams.all() {
             stream.push_map(if stream.takes_map_changes() { changes.clone() } else { whole.clone() });
-        });
+        }
     }
 }

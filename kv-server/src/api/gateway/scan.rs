@@ -101,7 +101,7 @@ impl ScanDriver {
     }
 
     fn merger(&self, scan: &Scan, limit: Option<u64>) -> Result<ScanMerger, Error> {
-        let ahead_bytes = self.shared.clients.memory.bytes_max() / READ_AHEAD_DIVISOR;
+        let ahead_bytes = self.shared.clients.memory.bytes_max / READ_AHEAD_DIVISOR;
         Ok(ScanMerger::new(scan.clone(), limit, self.shared.view.known_map()?.map()).with_prefetch_bytes(ahead_bytes))
     }
 }

@@ -157,14 +157,8 @@ impl StreamReader {
             }
         }
 
-        // Other nodes get the shard map elsewhere, and signal that with an impossible map version.
-        if hello.map_version == u64::MAX {
-            self.sender.set_from_node();
-        }
-        self.sender.set_takes_map_changes(hello.takes_map_changes);
         let since = MapVersion(if hello.takes_map_changes { hello.map_version } else { 0 });
-
-        self.sender.welcome(v1::Welcome {
+        let welcome = v1::Welcome {
             cluster: id_to_wire(cluster.0),
             node: self.shared.identity.node().0,
             limits: Some(v1::Limits {
@@ -173,8 +167,8 @@ impl StreamReader {
             }),
             map: (map.map().version.0 > hello.map_version || hello.map_version == 0)
                 .then(|| map_to_wire_since(&map, since)),
-        });
-        self.sender.set_takes_progress(hello.takes_progress);
+        };
+        self.sender.welcome(&hello, welcome);
 
         // Register only now, so that no map update overtakes the welcome message. A map that another event loop
         // published in the meantime may be sent twice, but is never missed.

@@ -67,7 +67,7 @@ pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     let closing = shared.lifecycle.closing.clone();
     let route = guard_grpc(router.or_else(others), Port::Clients, &shared);
     let calls = CountedCalls { route, closing: Some(closing.clone()) };
-    serve(http2::server(Port::Clients, shared.clients.memory.bytes_max()), calls, None, listener, closing).await;
+    serve(http2::server(Port::Clients, shared.clients.memory.bytes_max), calls, None, listener, closing).await;
 }
 
 /// Serves the peer port until the last phase of the node's shutdown.
@@ -81,7 +81,7 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
     let route = guard_grpc(peer_routes(router, &shared).or_else(Routes::default()), Port::Peers, &shared);
     let calls = CountedCalls { route, closing: None };
 
-    let server = http2::server(Port::Peers, shared.clients.memory.bytes_max());
+    let server = http2::server(Port::Peers, shared.clients.memory.bytes_max);
     let own = Arc::clone(&shared);
     let frames = OtherProtocol {
         first_byte: PREFACE[0],

@@ -145,7 +145,7 @@ fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>,
 
     let caller = Caller::of(request.extensions());
     let is_plain =
-        matches!(caller.connection().and_then(|connection| connection.credentials()), Some(Credentials::Plain));
+        matches!(caller.connection().and_then(|connection| connection.credentials.get()), Some(Credentials::Plain));
     let own = format!("{}://{host}", if is_plain { "http" } else { "https" });
     if let Some(origin) = origin.filter(|origin| !Sites::are_same_origin(origin, &own)) {
         let origin = quoted(origin.as_bytes());

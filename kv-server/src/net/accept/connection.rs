@@ -1,5 +1,9 @@
 //! The I/O wrapper for an accepted connection. It applies the rate limits, and fails reads and writes once the
 //! connection is aborted.
+//!
+//! On the HTTP port, hyper keeps a read buffer of up to 408 KiB per connection. The buffer grows whenever a read fills
+//! it, and as needed to hold all headers of a request. Reads are therefore kept small, and large headers are charged to
+//! the client memory limit.
 
 use std::{
     future::poll_fn,
@@ -11,16 +15,21 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::{
-    read_buffer::{READ_BYTES_MAX, ReadBuffer},
-    socket::Socket,
-    upload::UploadProgress,
+use super::{socket::Socket, upload::UploadProgress};
+use crate::net::{
+    admission::{ConnectionState, Permit, Resource},
+    limits::rate_limit::RateLimiter,
 };
-use crate::net::{admission::ConnectionState, limits::rate_limit::RateLimiter};
 
 /// Maximum number of bytes that a connection may read before it yields to other tasks. Without this, a client that
 /// sends continuously would monopolize the event loop.
 const TURN_BYTES: usize = 128 * 1024;
+/// Maximum size of a single socket read on the HTTP port, in bytes. A read of one more byte would fill hyper's buffer,
+/// and make hyper double it.
+const READ_BYTES_MAX: usize = 16 * 1024 - 1;
+/// Number of bytes of hyper's read buffer that are exempt from the port's memory limit. Only growth beyond this size is
+/// charged.
+const UNCOUNTED_BYTES: usize = 2 * READ_BYTES_MAX;
 
 /// An accepted network connection. It holds a connection permit until it is dropped, and its I/O fails once it is
 /// aborted.
@@ -28,9 +37,9 @@ pub(crate) struct Connection {
     socket: Socket,
     state: Arc<ConnectionState>,
     rate_limiter: Option<RateLimiter>,
-    /// Counts hyper's read buffer towards the connection's memory usage. Only set for connections without a rate
+    /// The memory charged for hyper's read buffer, which never shrinks. Only set for connections without a rate
     /// limiter, which are those to the HTTP port.
-    read_buffer: Option<ReadBuffer>,
+    read_buffer: Option<Permit>,
     /// Number of bytes read since the connection last yielded to other tasks.
     turn_bytes: usize,
     /// The connection's first byte, if it was peeked at but not yet returned by a read.
@@ -48,7 +57,7 @@ impl Drop for Connection {
 impl Connection {
     /// Creates a connection from an accepted socket.
     pub(crate) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
-        let read_buffer = rate_limiter.is_none().then(|| ReadBuffer::new(&state));
+        let read_buffer = rate_limiter.is_none().then(|| state.charge(Resource::PartialBytes, 0));
         Self {
             socket,
             state,
@@ -147,11 +156,11 @@ impl AsyncRead for Connection {
             connection.socket.detect_unexpected_tls(&into.filled()[before..], &connection.state);
             let bytes = into.filled().len() - before;
             connection.turn_bytes += bytes;
-            if let Some(read_buffer) = &mut connection.read_buffer {
-                read_buffer.record_read(bytes);
-            }
             if connection.upload.record_read(bytes, connection.state.complete_bytes()) {
-                connection.state.streams().iter().for_each(|stream| stream.report_progress());
+                connection.state.queues.all().iter().for_each(|queue| queue.report_progress());
+            }
+            if let Some(charge) = &mut connection.read_buffer {
+                charge.set(connection.upload.read_bytes.saturating_sub(UNCOUNTED_BYTES).max(charge.amount()));
             }
             if let Some(rate_limiter) = &mut connection.rate_limiter {
                 let passed = rate_limiter.read(&into.filled()[before..]);

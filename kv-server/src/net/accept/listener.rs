@@ -104,7 +104,7 @@ impl PortListener {
 
     /// Returns the maximum number of concurrent connections on this port.
     pub(crate) fn connections_max(&self) -> usize {
-        self.evictor.connections_max()
+        self.evictor.limits.connections_max
     }
 
     /// Waits for the next connection that is admitted, and returns it with its remote address.
@@ -148,7 +148,7 @@ impl PortListener {
         }
         let state = ConnectionState::open(&self.memory, Some(from));
         state.set_permit(Some(permit));
-        self.evictor.add(&state);
+        self.evictor.connections.add(&state);
         let rate_limiter =
             (self.port != Port::Http).then(|| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone()));
         Some(Connection::new(self.acceptor.socket(stream, &state), state, rate_limiter))

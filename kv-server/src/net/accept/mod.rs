@@ -2,8 +2,8 @@
 //!
 //! * [`listener`] accepts it, subject to the port's limits.
 //! * [`socket`] performs the TLS handshake.
-//! * [`connection`] reads and writes it, applying rate limits. [`upload`] detects large messages that are arriving
-//!   slowly, and [`read_buffer`] accounts for large headers on the HTTP port.
+//! * [`connection`] reads and writes it, applying rate limits and accounting for large headers on the HTTP port.
+//!   [`upload`] detects large messages that are arriving slowly.
 //! * [`serve`] runs an HTTP/2 server on it, with small writes batched by [`write_coalescing`]. A peer may use kv's
 //!   framed protocol instead.
 //! * [`call_accounting`] tracks the memory used by its calls, and [`call_errors`] adds error details to those that
@@ -13,7 +13,6 @@ pub(crate) mod call_accounting;
 pub(crate) mod call_errors;
 pub(crate) mod connection;
 pub(crate) mod listener;
-mod read_buffer;
 pub(crate) mod serve;
 pub(crate) mod socket;
 mod upload;

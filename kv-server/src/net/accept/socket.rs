@@ -133,7 +133,7 @@ impl SocketAcceptor {
     }
 
     fn plain(&self, stream: TcpStream, state: &ConnectionState) -> OpenStream {
-        state.set_credentials(Credentials::Plain);
+        state.credentials.get_or_init(|| Credentials::Plain);
         self.counts.plain.inc();
         self.counts.plain_open.inc();
         OpenStream { stream: Box::new(stream), plain: Some(self.counts.plain_open.clone()) }
@@ -169,9 +169,8 @@ impl SocketAcceptor {
             None => self.record_hang_up(state),
         })?;
 
-        state.set_credentials(
-            self.timed(|| tls.keys().verify_caller(stream.get_ref().1.peer_certificates().unwrap_or_default())),
-        );
+        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        state.credentials.get_or_init(|| self.timed(|| tls.keys().verify_caller(certificates)));
         Ok(OpenStream { stream: Box::new(stream), plain: None })
     }
 
@@ -197,7 +196,7 @@ impl SocketAcceptor {
         self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.hang_ups.check() {
             let port = self.port.name();
-            let from = state.address().map(tracing::field::display);
+            let from = state.address.map(tracing::field::display);
             tracing::info!(port, from, unsaid, "a caller hung up during the TLS handshake; it may not trust this node");
         }
     }
@@ -205,7 +204,7 @@ impl SocketAcceptor {
     fn record_failure(&self, state: &ConnectionState, reason: &str) {
         self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.failures.check() {
-            let from = state.address().map(tracing::field::display);
+            let from = state.address.map(tracing::field::display);
             tracing::warn!(port = self.port.name(), from, reason, unsaid, "TLS handshake failed");
         }
     }

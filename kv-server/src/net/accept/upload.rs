@@ -13,12 +13,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum number of received bytes that counts as upload progress. Fewer bytes may just be pings.
 const PROGRESS_BYTES_MIN: usize = 1_024;
 
-/// Decides when to notify a client that its large message is still being received. Tracks the bytes read since the
-/// connection's last complete message or last notification.
+/// Decides when to notify a client that its large message is still being received.
 #[derive(Default)]
 pub(super) struct UploadProgress {
     complete_bytes: u64,
-    read_bytes: usize,
+    /// Number of bytes read since the connection's last complete message.
+    pub(super) read_bytes: usize,
+    /// The value of `read_bytes` at the last notification.
+    notified_bytes: usize,
     since: Option<Instant>,
 }
 
@@ -31,7 +33,7 @@ impl UploadProgress {
         }
 
         self.read_bytes += bytes;
-        if self.read_bytes < PROGRESS_BYTES_MIN {
+        if self.read_bytes - self.notified_bytes < PROGRESS_BYTES_MIN {
             return false;
         }
 
@@ -39,7 +41,7 @@ impl UploadProgress {
         if now - *self.since.get_or_insert(now) < PROGRESS_INTERVAL {
             return false;
         }
-        self.read_bytes = 0;
+        self.notified_bytes = self.read_bytes;
         self.since = Some(now);
         true
     }

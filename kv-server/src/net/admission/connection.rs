@@ -3,7 +3,7 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex, OnceLock, Weak,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
@@ -15,23 +15,26 @@ use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    PortMemory, Resource, StreamQueue,
+    PortMemory, Resource, WeakList,
     ledger::{Ledger, UNSENT},
 };
-use crate::{net::tls::Credentials, support::locks::lock};
+use crate::net::{replies::response_stream::ResponseQueue, tls::Credentials};
+use crate::support::locks::lock;
 
 /// Writes of up to this many bytes don't show that a client is reading its responses. They may be replies to pings.
 const CONTROL_WRITE_BYTES_MAX: usize = 64;
 
 /// The state of one accepted connection, shared by its socket, its calls and its port. Times are on the port's clock.
 pub(crate) struct ConnectionState {
-    pub(super) port: Arc<PortMemory>,
+    pub(crate) port: Arc<PortMemory>,
     pub(super) ledger: Ledger,
     pub(super) activity: Activity,
-    from: Option<SocketAddr>,
-    credentials: OnceLock<Credentials>,
+    /// The remote address, if known.
+    pub(crate) address: Option<SocketAddr>,
+    /// The credentials that the remote end presented. They are set by the handshake.
+    pub(crate) credentials: OnceLock<Credentials>,
     /// The response queues of the connection's batch streams, one per stream.
-    queues: Mutex<Vec<Weak<dyn StreamQueue>>>,
+    pub(crate) queues: WeakList<ResponseQueue>,
     /// Whether the remote end has sent HTTP/2 frames, and so understands a GOAWAY.
     speaks_http2: AtomicBool,
     /// The permits that this connection holds against the port's limits on connections.
@@ -59,42 +62,22 @@ pub(super) struct Activity {
 
 impl ConnectionState {
     /// Creates the state for a new connection, and registers it with its port's memory accounting.
-    pub(crate) fn open(port: &Arc<PortMemory>, from: Option<SocketAddr>) -> Arc<Self> {
+    pub(crate) fn open(port: &Arc<PortMemory>, address: Option<SocketAddr>) -> Arc<Self> {
         let connection = Arc::new(Self {
             port: Arc::clone(port),
             ledger: Ledger::default(),
             activity: Activity { last_call: port.now().into(), ..Activity::default() },
-            from,
+            address,
             credentials: OnceLock::new(),
-            queues: Mutex::default(),
+            queues: WeakList::new(),
             speaks_http2: AtomicBool::new(false),
             permits: Mutex::default(),
             closing: CancellationToken::new(),
             is_aborted: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         });
-        port.add(&connection);
+        port.connections.add(&connection);
         connection
-    }
-
-    /// Returns the memory accounting of the connection's port.
-    pub(crate) fn port_memory(&self) -> &Arc<PortMemory> {
-        &self.port
-    }
-
-    /// Returns the connection's remote address, if known.
-    pub(crate) fn address(&self) -> Option<SocketAddr> {
-        self.from
-    }
-
-    /// Returns the credentials that the remote end presented, or `None` before the handshake.
-    pub(crate) fn credentials(&self) -> Option<&Credentials> {
-        self.credentials.get()
-    }
-
-    /// Stores the credentials established by the handshake. Later calls have no effect.
-    pub(crate) fn set_credentials(&self, credentials: Credentials) {
-        self.credentials.get_or_init(|| credentials);
     }
 
     /// Returns how much of `resource` the connection holds.
@@ -168,18 +151,6 @@ impl ConnectionState {
         self.activity.complete_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Registers the response queue of a batch stream on this connection.
-    pub(crate) fn add_stream(&self, queue: Weak<dyn StreamQueue>) {
-        let mut queues = lock(&self.queues);
-        queues.retain(|queue| queue.strong_count() > 0);
-        queues.push(queue);
-    }
-
-    /// Returns the response queues of the connection's batch streams.
-    pub(crate) fn streams(&self) -> Vec<Arc<dyn StreamQueue>> {
-        lock(&self.queues).iter().filter_map(Weak::upgrade).collect()
-    }
-
     /// Records that HTTP/2 frames were received on this connection.
     pub(crate) fn set_speaks_http2(&self) {
         self.speaks_http2.store(true, Ordering::Relaxed);
@@ -218,7 +189,7 @@ impl ConnectionState {
     /// Returns `Ready` if the connection was aborted, and otherwise registers the task to be woken when it is.
     pub(crate) fn poll_aborted(&self, context: &Context<'_>) -> Poll<()> {
         self.waker.register(context.waker());
-        if self.is_aborted.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+        if self.is_aborted() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Returns whether the connection was aborted.

@@ -42,6 +42,9 @@ pub(crate) enum Resource {
     Writes,
     Snapshots,
     TopicReaders,
+    /// Watches, and the shards that they follow.
+    Watches,
+    WatchedShards,
     HttpRequests,
     LongPolls,
     Discards,
@@ -105,15 +108,15 @@ pub(crate) struct Permit {
     connection: Arc<ConnectionState>,
     resource: Resource,
     amount: usize,
-    /// Until this time on the port's clock, releasing the permit counts as progress for the calls that wait for a slot.
-    brief_until: AtomicU64,
+    /// When a slot that may be held indefinitely was granted, on the port's clock. It is `u64::MAX` for a finite call.
+    granted: AtomicU64,
 }
 
 impl ConnectionState {
     /// Counts `amount` of `resource` as held without asking for admission, because it is already in use.
     pub(crate) fn charge(self: &Arc<Self>, resource: Resource, amount: usize) -> Permit {
-        let brief_until = self.last_progress(resource).map_or(0, |_| self.port.time_in(QUEUE_STALL_TIMEOUT));
-        let mut permit = Permit { connection: Arc::clone(self), resource, amount: 0, brief_until: brief_until.into() };
+        let granted = self.last_progress(resource).map_or(0, |_| self.port.now());
+        let mut permit = Permit { connection: Arc::clone(self), resource, amount: 0, granted: granted.into() };
         permit.set(amount);
         permit
     }
@@ -159,14 +162,14 @@ impl Permit {
     /// counts as progress for the calls that wait for a slot, however long it took. Watches and long polls finish too
     /// rarely to be worth waiting for.
     pub(crate) fn set_finite(&self) {
-        self.brief_until.store(u64::MAX, Ordering::Relaxed);
+        self.granted.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Restarts the timeout of the calls that wait for this kind of slot, unless this one was held for too long.
     pub(super) fn record_progress(&self) {
         if let Some(last) = self.connection.last_progress(self.resource)
             && let now = self.connection.port.now()
-            && now < self.brief_until.load(Ordering::Relaxed)
+            && u128::from(now.saturating_sub(self.granted.load(Ordering::Relaxed))) < QUEUE_STALL_TIMEOUT.as_nanos()
         {
             last.store(now, Ordering::Relaxed);
         }

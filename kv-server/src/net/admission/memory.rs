@@ -6,14 +6,14 @@
 //! operations fail with an unknown outcome, as on any broken stream.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, Weak, atomic::AtomicU64},
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicU64},
     time::Duration,
 };
 
 use tokio::time::Instant;
 
 use super::{
-    ConnectionState, Resource,
+    ConnectionState, Resource, WeakList,
     ledger::{Ledger, REQUESTS},
     rules::BACKLOG_BYTES,
     waiters::{RECHECK_INTERVAL, Waiters},
@@ -31,21 +31,6 @@ pub(crate) const UNREAD_BYTES_MIN: usize = 8 * 1024 * 1024;
 /// A connection is stalled once it has had unsent responses for this long without accepting any bytes.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The response queue of a batch stream (a gRPC stream that carries many operations), as seen by its connection.
-pub(crate) trait StreamQueue: Send + Sync {
-    /// Returns the total size in bytes of the responses that are queued on this stream and not yet passed to the
-    /// connection.
-    fn bytes(&self) -> usize;
-
-    /// Closes the stream because its client is not reading. The queued responses are dropped, and only an error is
-    /// sent.
-    fn close_unread(&self);
-
-    /// Notifies the client that its large message is still being received, if the client opted in to progress
-    /// notifications.
-    fn report_progress(&self);
-}
-
 /// What the connections of a port hold in total, and the demands that are waiting.
 pub(crate) struct PortMemory {
     pub(super) ledger: Ledger,
@@ -54,9 +39,10 @@ pub(crate) struct PortMemory {
     pub(super) topic_reader_progress: AtomicU64,
     /// Queues the connections that are waiting to open another batch of calls. See `limits::rate_limit`.
     pub(crate) call_batches: Arc<tokio::sync::Mutex<()>>,
-    bytes_max: usize,
+    /// The limit on the combined memory of unread responses and requests.
+    pub(crate) bytes_max: usize,
     opened: Instant,
-    connections: Mutex<Vec<Weak<ConnectionState>>>,
+    pub(super) connections: WeakList<ConnectionState>,
     census: Mutex<Census>,
     closed: UnreadCounters,
     log_limit: LogRateLimit,
@@ -66,7 +52,8 @@ pub(crate) struct PortMemory {
 #[derive(Default)]
 pub(super) struct Census {
     pub(super) stalled: Ledger,
-    expires: u64,
+    /// When the count was taken, or `None` if it is out of date.
+    taken: Option<u64>,
     /// When a large demand of each purpose last got its turn while memory was scarce.
     pub(super) last_turns: [u64; 4],
     /// When a demand was last admitted out of turn.
@@ -83,7 +70,7 @@ impl PortMemory {
             call_batches: Arc::default(),
             bytes_max,
             opened: Instant::now(),
-            connections: Mutex::default(),
+            connections: WeakList::new(),
             census: Mutex::default(),
             closed,
             log_limit: LogRateLimit::default(),
@@ -100,11 +87,6 @@ impl PortMemory {
         self.ledger.sum(REQUESTS)
     }
 
-    /// Returns the limit on the combined memory of unread responses and requests, in bytes.
-    pub(crate) fn bytes_max(&self) -> usize {
-        self.bytes_max
-    }
-
     /// Returns how much of `resource` the port's connections hold in total.
     pub(crate) fn held(&self, resource: Resource) -> usize {
         self.ledger.get(resource)
@@ -112,11 +94,7 @@ impl PortMemory {
 
     /// Returns the time on the port's clock, in nanoseconds. Unlike an `Instant`, it fits in an atomic.
     pub(super) fn now(&self) -> u64 {
-        self.time_in(Duration::ZERO)
-    }
-
-    pub(super) fn time_in(&self, delay: Duration) -> u64 {
-        (self.opened.elapsed() + delay).as_nanos() as u64
+        self.opened.elapsed().as_nanos() as u64
     }
 
     pub(super) fn time_since(&self, time: u64) -> Duration {
@@ -127,27 +105,17 @@ impl PortMemory {
         self.opened + Duration::from_nanos(time)
     }
 
-    pub(super) fn add(&self, connection: &Arc<ConnectionState>) {
-        let mut connections = lock(&self.connections);
-        // Only prune closed connections when the vector would have to grow. Otherwise every new connection would scan
-        // the whole list.
-        if connections.len() == connections.capacity() {
-            connections.retain(|connection| connection.strong_count() > 0);
-        }
-        connections.push(Arc::downgrade(connection));
-    }
-
     /// Returns the port's connections, except the aborted ones, whose memory is about to be freed.
     fn live_connections(&self) -> Vec<Arc<ConnectionState>> {
-        lock(&self.connections).iter().filter_map(Weak::upgrade).filter(|connection| !connection.is_aborted()).collect()
+        self.connections.all().into_iter().filter(|connection| !connection.is_aborted()).collect()
     }
 
     /// Returns the current census, taking a new one if necessary.
     pub(super) fn census(&self) -> MutexGuard<'_, Census> {
         let mut census = lock(&self.census);
-        if self.now() >= census.expires {
+        if census.taken.is_none_or(|taken| self.time_since(taken) >= RECHECK_INTERVAL) {
             census.stalled = Ledger::default();
-            census.expires = self.time_in(RECHECK_INTERVAL);
+            census.taken = Some(self.now());
             let connections = self.live_connections();
             for connection in connections.iter().filter(|connection| connection.stalled_for() >= STALL_TIMEOUT) {
                 census.stalled.add_all(&connection.ledger);
@@ -171,18 +139,17 @@ impl PortMemory {
                 is_admitted && used(connection) >= BACKLOG_BYTES && connection.stalled_for() >= STALL_TIMEOUT
             });
             self.close(stalled.max_by_key(used).unwrap_or(largest));
-            lock(&self.census).expires = 0;
+            lock(&self.census).taken = None;
         }
     }
 
     fn close(&self, connection: &ConnectionState) {
         let bytes = connection.ledger.used();
         let is_mostly_queued = connection.ledger.get(Resource::Queued) > bytes / 2;
-        let stream = connection.streams().into_iter().max_by_key(|queue| queue.bytes()).filter(|_| is_mostly_queued);
+        let stream = connection.queues.all().into_iter().max_by_key(|queue| queue.bytes()).filter(|_| is_mostly_queued);
         if let Some(unsaid) = self.log_limit.check() {
             let closed = if stream.is_some() { "stream" } else { "connection" };
-            let from = connection.address();
-            tracing::warn!(?from, bytes, closed, unsaid, "a client is not reading its responses");
+            tracing::warn!(from = ?connection.address, bytes, closed, unsaid, "a client is not reading its responses");
         }
         match stream {
             Some(queue) => {

@@ -36,6 +36,7 @@ mod rules;
 #[cfg(test)]
 pub(crate) mod tests;
 mod waiters;
+mod weak_list;
 
 use std::{
     future::{Ready, ready},
@@ -49,9 +50,10 @@ pub(crate) use self::{
     call::OpenCall,
     connection::ConnectionState,
     ledger::{Permit, Resource},
-    memory::{PortMemory, StreamQueue, UNREAD_BYTES_MAX, UNREAD_BYTES_MIN},
+    memory::{PortMemory, UNREAD_BYTES_MAX, UNREAD_BYTES_MIN},
     reads::{ScanMemory, TopicMemory},
     rules::{SMALL_VALUE_BYTES, no_memory_for_request, no_memory_for_value},
+    weak_list::WeakList,
 };
 
 /// What a request needs in order to proceed: a slot, or the given number of bytes.

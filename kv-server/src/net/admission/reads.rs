@@ -132,8 +132,8 @@ impl TopicMemory {
 
     /// Returns how many bytes of messages one subscription may prefetch.
     pub(crate) fn read_ahead_bytes(&self) -> usize {
-        let port = self.slot.connection().port_memory();
-        port.bytes_max() / READ_AHEAD_DIVISOR / port.held(Resource::TopicReaders)
+        let port = &self.slot.connection().port;
+        port.bytes_max / READ_AHEAD_DIVISOR / port.held(Resource::TopicReaders)
     }
 
     /// Calls `read`, which returns an answer and the size of its messages, until there is memory to keep them.

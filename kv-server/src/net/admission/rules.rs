@@ -32,8 +32,6 @@ const STREAM_SHARE_BYTES_MIN: usize = 2 * SCAN_BYTES;
 /// Maximum number of streaming calls per port, not counting the first [`CALLS_MIN`] of each connection. Each call has
 /// about 10 KiB of buffers that the memory limit doesn't account for. Watches have smaller buffers and are exempt.
 const EXTRA_STREAMS_MAX: usize = 2_048;
-/// Maximum number of streaming calls per port that may wait for a slot. Additional calls are rejected immediately.
-const WAITING_STREAMS_MAX: usize = 4_096;
 /// Maximum number of concurrent scans per connection that open their own snapshot: half of a user's snapshot limit.
 const SNAPSHOT_SCANS_MAX: usize = 128;
 /// Maximum number of concurrent subscriptions and claims per port.
@@ -77,7 +75,7 @@ impl ConnectionState {
     /// Returns the resource and the amount with which `demand` is admitted, or `None` if it must wait.
     pub(super) fn grant(&self, demand: Demand) -> Option<(Resource, usize)> {
         let (own, port) = (&self.ledger, &self.port);
-        let limit = port.bytes_max();
+        let limit = port.bytes_max;
         let slot = |ledger: &Ledger, resource, max| (ledger.get(resource) < max).then_some((resource, 1));
         // A stream's smaller responses may go beyond the share for large ones, to get past its paused siblings.
         let admits_stream = |bytes, held, has_share_for_large: bool, purpose| {
@@ -135,18 +133,7 @@ impl ConnectionState {
     /// another connection when this one runs out of streams, so a rejection would only hurt its clients.
     fn is_at_stream_limit(&self, demand: Demand) -> bool {
         matches!(demand, Demand::Stream { is_proxied: false, .. })
-            && self.ledger.sum(STREAMS) >= streaming_calls_max(self.port.bytes_max())
-    }
-
-    /// Returns the resource that counts `demand` while it waits, or an error if too many calls are waiting already.
-    pub(super) fn waiting_place(&self, demand: Demand) -> Result<Resource, Error> {
-        match demand {
-            Demand::Stream { .. } if self.port.ledger.get(WaitingStreams) >= WAITING_STREAMS_MAX => {
-                Err(no_memory_for_request())
-            }
-            Demand::Stream { .. } => Ok(WaitingStreams),
-            _ => Ok(Waiters),
-        }
+            && self.ledger.sum(STREAMS) >= streaming_calls_max(self.port.bytes_max)
     }
 
     /// Fails if `demand` is for a slot that isn't worth waiting for, because none has been released for too long.
@@ -169,7 +156,7 @@ impl ConnectionState {
             format!(
                 "the connection is at its limit of {} watches, scans, subscriptions and claims; open another channel, \
                  or put several watches on one stream",
-                streaming_calls_max(self.port.bytes_max())
+                streaming_calls_max(self.port.bytes_max)
             )
         } else {
             return no_memory_for_request();
@@ -192,14 +179,14 @@ impl ConnectionState {
     /// responses, so a burst of reads must not cause the connection's next calls to be rejected.
     pub(crate) fn rejects_waiting_request(&self, bytes: usize) -> bool {
         let port = &self.port;
-        port.ledger.used() + bytes > port.bytes_max() / 4 * 3
-            && (bytes >= SMALL_VALUE_BYTES || port.request_bytes() + bytes > port.bytes_max() / 4)
+        port.ledger.used() + bytes > port.bytes_max / 4 * 3
+            && (bytes >= SMALL_VALUE_BYTES || port.request_bytes() + bytes > port.bytes_max / 4)
     }
 
     /// Checks whether a call must be rejected after `received` bytes of its message, because the port is low on memory
     /// and the connection's other incomplete messages use much of it. Some of them therefore always complete.
     pub(crate) fn rejects_upload(&self, received: usize) -> bool {
-        let limit = self.port.bytes_max();
+        let limit = self.port.bytes_max;
         self.port.ledger.used() > limit / 4 * 3 && self.ledger.get(PartialBytes).saturating_sub(received) > limit / 32
     }
 }
@@ -221,13 +208,13 @@ impl PortMemory {
     /// Checks whether a batch stream may send a scan page of `bytes` bytes, with `unsent_bytes` of unsent responses.
     /// A scanning client asks all shards at once, so it gets one page at a time while half of the limit is in use.
     pub(crate) fn admits_page(&self, bytes: usize, unsent_bytes: usize) -> bool {
-        let is_within_share = unsent_bytes < PAGE_BYTES_MAX / 2 || self.bytes() + bytes <= self.bytes_max() / 2;
+        let is_within_share = unsent_bytes < PAGE_BYTES_MAX / 2 || self.bytes() + bytes <= self.bytes_max / 2;
         bytes < BACKLOG_BYTES || (is_within_share && self.has_capacity(bytes, Purpose::Response))
     }
 
     /// Checks whether `bytes` more would stay within the memory that clients with a backlog may use.
     fn is_below_shares(&self, bytes: usize) -> bool {
-        self.ledger.committed() + bytes <= self.bytes_max() / 4 * 3
+        self.ledger.committed() + bytes <= self.bytes_max / 4 * 3
     }
 
     /// Checks whether the node has capacity for `bytes` more.
@@ -238,7 +225,7 @@ impl PortMemory {
     /// Stalled connections may never free their memory, so two kinds of overdraft keep the others going. An overdraft
     /// may exceed the limit, but only by as much as stalled connections hold, and one of those is then closed.
     fn has_capacity(&self, bytes: usize, purpose: Purpose) -> bool {
-        let limit = self.bytes_max();
+        let limit = self.bytes_max;
         let extra_slack = match purpose {
             Purpose::Response => self.ledger.sum(&[UnsentReplies, Queued, ReservedValues]),
             Purpose::Feed => self.ledger.sum(FEEDS),

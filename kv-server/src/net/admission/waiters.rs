@@ -18,11 +18,13 @@ use tokio::{
     time::timeout,
 };
 
-use super::{ConnectionState, Demand, Permit, PortMemory};
+use super::{ConnectionState, Demand, Permit, PortMemory, Resource, no_memory_for_request};
 use crate::support::{locks::lock, stop::stopping};
 
 /// Maximum time between two checks of the waiting demands. Connections and queues stall without any event.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of streaming calls per port that may wait for a slot. Additional calls are rejected immediately.
+const WAITING_STREAMS_MAX: usize = 4_096;
 
 /// The waiting demands of a port.
 #[derive(Default)]
@@ -68,7 +70,11 @@ pub(super) fn enqueue(
     demand: Demand,
 ) -> Result<BoxFuture<'static, Result<Permit, Error>>, Error> {
     connection.check_progress(demand)?;
-    let place = connection.charge(connection.waiting_place(demand)?, 1);
+    let is_stream = matches!(demand, Demand::Stream { .. });
+    if is_stream && connection.port.held(Resource::WaitingStreams) >= WAITING_STREAMS_MAX {
+        return Err(no_memory_for_request());
+    }
+    let place = connection.charge(if is_stream { Resource::WaitingStreams } else { Resource::Waiters }, 1);
     let (sender, receiver) = oneshot::channel();
 
     let Queues { by_key, turns } = &mut *lock(&connection.port.waiters.queues);

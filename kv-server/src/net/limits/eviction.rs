@@ -23,16 +23,11 @@
 //! *Limitation*: clients are distinguished only by IP address. All clients behind one NAT count as one address, and
 //! together keep at least half of a port's connections.
 
-use std::{
-    collections::{HashMap, VecDeque},
-    net::IpAddr,
-    sync::{Arc, Mutex, Weak},
-    time::Duration,
-};
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::{net::admission::ConnectionState, support::locks::lock};
+use crate::net::admission::{ConnectionState, WeakList};
 
 /// A full port evicts connections in batches of `1 / EVICTION_DIVISOR` of its connection limit, so that it doesn't have
 /// to search for a victim for every new connection. Connections that never made a call are the exception: they are
@@ -68,9 +63,8 @@ pub(crate) struct PortLimits {
 
 /// Tracks a port's connections, and closes those that time out or must be evicted for new ones.
 pub(crate) struct Evictor {
-    limits: PortLimits,
-    /// The port's connections, oldest first.
-    list: Mutex<VecDeque<Weak<ConnectionState>>>,
+    pub(crate) limits: PortLimits,
+    pub(crate) connections: WeakList<ConnectionState>,
     /// Limits the number of connections that are closing gracefully at the same time.
     closing_permits: Arc<Semaphore>,
 }
@@ -79,21 +73,7 @@ impl Evictor {
     /// Creates an evictor for a port that has no connections yet.
     pub(crate) fn new(limits: PortLimits) -> Arc<Self> {
         let closing_permits = Arc::new(Semaphore::new((limits.connections_max / 8).clamp(1, CLOSING_MAX)));
-        Arc::new(Self { limits, list: Mutex::default(), closing_permits })
-    }
-
-    /// Returns the maximum number of concurrent connections on the port.
-    pub(crate) fn connections_max(&self) -> usize {
-        self.limits.connections_max
-    }
-
-    /// Starts tracking a newly accepted connection.
-    pub(crate) fn add(&self, connection: &Arc<ConnectionState>) {
-        let mut list = lock(&self.list);
-        if list.len() >= 2 * self.limits.connections_max {
-            list.retain(|connection| connection.strong_count() > 0);
-        }
-        list.push_back(Arc::downgrade(connection));
+        Arc::new(Self { limits, connections: WeakList::new(), closing_permits })
     }
 
     /// Evicts connections to free a slot for a new connection from the address `newcomer`. Returns the number evicted.
@@ -102,14 +82,15 @@ impl Evictor {
             return self.close_all([&silent]);
         }
         let count = (self.limits.connections_max / EVICTION_DIVISOR).max(1);
-        let mut candidates: Vec<_> = self.open().into_iter().filter(|connection| !connection.is_closing()).collect();
+        let mut candidates = self.connections.all();
+        candidates.retain(|connection| !connection.is_closing());
         let mut idle: Vec<_> = candidates.iter().filter(|connection| connection.is_idle()).collect();
         if !idle.is_empty() {
             idle.sort_by_cached_key(|connection| connection.idle_since());
             return self.close_all(idle.into_iter().take(count));
         }
         let mut by_address: HashMap<IpAddr, usize> = HashMap::new();
-        for address in candidates.iter().filter_map(|connection| connection.address()) {
+        for address in candidates.iter().filter_map(|connection| connection.address) {
             *by_address.entry(address.ip()).or_default() += 1;
         }
         let most = by_address.into_iter().max_by_key(|(_, connections)| *connections);
@@ -118,7 +99,7 @@ impl Evictor {
         else {
             return 0;
         };
-        candidates.retain(|connection| connection.address().map(|from| from.ip()) == Some(address));
+        candidates.retain(|connection| connection.address.map(|from| from.ip()) == Some(address));
         candidates.sort_by_key(|connection| connection.idle_since());
         self.close_all(candidates.iter().take(count))
     }
@@ -134,17 +115,12 @@ impl Evictor {
             let is_stalled = self.limits.idle_timeout.is_some() && connection.stalled_for() >= READ_TIMEOUT;
             (is_unused || is_stalled) && !connection.is_closing()
         };
-        self.close_all(self.open().iter().filter(|connection| late(connection)))
+        self.close_all(self.connections.all().iter().filter(|connection| late(connection)))
     }
 
-    /// Returns the oldest connection that never made a call and is not closing. Also prunes closed connections from the
-    /// front of the port's connection list, so that later calls don't scan them again.
+    /// Returns the oldest connection that never made a call and is not closing.
     pub(crate) fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
-        let mut list = lock(&self.list);
-        while list.front().is_some_and(|connection| connection.strong_count() == 0) {
-            list.pop_front();
-        }
-        list.iter().filter_map(Weak::upgrade).find(|connection| !connection.has_called() && !connection.is_closing())
+        self.connections.find(|connection| !connection.has_called() && !connection.is_closing())
     }
 
     /// Closes the given connections, gracefully where possible, and returns how many there were.
@@ -161,12 +137,6 @@ impl Evictor {
             }
         });
         each.count()
-    }
-
-    fn open(&self) -> Vec<Arc<ConnectionState>> {
-        let mut list = lock(&self.list);
-        list.retain(|connection| connection.strong_count() > 0);
-        list.iter().filter_map(Weak::upgrade).collect()
     }
 }
 
@@ -187,7 +157,7 @@ mod tests {
 
     fn add(evictor: &(Arc<Evictor>, Arc<PortMemory>), host: u8) -> Arc<ConnectionState> {
         let connection = ConnectionState::open(&evictor.1, Some(SocketAddr::from(([10, 0, 0, host], 1))));
-        evictor.0.add(&connection);
+        evictor.0.connections.add(&connection);
         connection
     }
 

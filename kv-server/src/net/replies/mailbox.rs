@@ -7,19 +7,20 @@
 //! of its connection. Any additional response is dropped, and its poll is resent once the reader has caught up to it. A
 //! response that is not admitted is dropped too, and its poll is resent once memory has been reserved for it.
 //!
-//! Invariant: a watch holds its [`WatchSlot`] until its last poll has finished. The watch limits therefore also bound
+//! Invariant: a watch holds its slots until its last poll has finished. The watch limits therefore also bound
 //! the polls of watches that are opened and closed in quick succession.
 
 use std::{
     collections::VecDeque,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
-    task::{self, Waker},
+    task,
 };
 
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use kv_core::{
     error::Error,
     io::{Answer, Operation, Request},
@@ -52,62 +53,56 @@ const BACKLOG_DIVISOR: usize = 8;
 
 /// The node-wide limits and metrics for watches.
 pub(crate) struct WatchLimits {
-    /// The number of open watches, and the total number of shards that they follow.
-    taken: Mutex<(usize, usize)>,
-    limits: (usize, usize),
+    watches_max: usize,
+    followed_max: usize,
     open: Gauge,
     pub(crate) histories_lost: IntCounter,
 }
 
 impl WatchLimits {
     /// Creates the watch limits, scaled to `scale_permille` thousandths of their defaults.
-    pub(crate) fn new(scale_permille: usize, metrics: &Metrics) -> Arc<Self> {
-        let limits = (shrunk_bytes(WATCHES_MAX, scale_permille), shrunk_bytes(FOLLOWED_MAX, scale_permille));
-        metrics
-            .custom_gauge("kv_watches_max", "Limit on open watches. Above it, new ones are rejected.")
-            .set(limits.0 as f64);
+    pub(crate) fn new(scale_permille: usize, metrics: &Metrics) -> Self {
+        let watches_max = shrunk_bytes(WATCHES_MAX, scale_permille);
+        let help = "Limit on open watches. Above it, new ones are rejected.";
+        metrics.custom_gauge("kv_watches_max", help).set(watches_max as f64);
         let lost = "Times that a watch was notified that no replica has its history any more.";
-        Arc::new(Self {
-            taken: Mutex::default(),
-            limits,
+        Self {
+            watches_max,
+            followed_max: shrunk_bytes(FOLLOWED_MAX, scale_permille),
             open: metrics.custom_gauge("kv_watches", "Open watches."),
             histories_lost: metrics.custom_counter("kv_watch_histories_lost_total", lost),
-        })
+        }
     }
 
-    /// Reserves capacity for a watch that follows `shards` shards. Fails with an overload error if a limit would be
-    /// exceeded.
-    pub(crate) fn slot(self: &Arc<Self>, shards: usize) -> Result<WatchSlot, Error> {
-        let mut taken = lock(&self.taken);
-        let (watches_max, followed_max) = self.limits;
-        let refusal = if taken.0 >= watches_max {
+    /// Admits a watch of `range` that follows `shards` shards, and returns its mailbox. The watch must
+    /// [close](Mailbox::close) it when it is done. Fails with an overload error if a limit would be exceeded.
+    pub(crate) fn admit(
+        &self,
+        range: KeyRange,
+        keys_only: bool,
+        backlog: Arc<Backlog>,
+        shards: usize,
+    ) -> Result<Arc<Mailbox>, Error> {
+        let (connection, Self { watches_max, followed_max, .. }) = (&backlog.connection, self);
+        // Charge before checking, so that watches that open concurrently can't exceed a limit together.
+        let slots = [connection.charge(Resource::Watches, 1), connection.charge(Resource::WatchedShards, shards)];
+        let refusal = if connection.port.held(Resource::Watches) > *watches_max {
             format!(
                 "the node is at its limit of {watches_max} watches; use another node, or combine several watches \
                  into one"
             )
-        } else if taken.1 + shards > followed_max {
+        } else if connection.port.held(Resource::WatchedShards) > *followed_max {
             format!(
                 "the node's watches may cover {followed_max} shards in total, and this one needs {shards} more; use \
                  another node, or watch keys within one hash tag"
             )
         } else {
-            *taken = (taken.0 + 1, taken.1 + shards);
-            return Ok(WatchSlot { watches: Arc::clone(self), shards });
+            self.open.inc();
+            let (open, items) = (self.open.clone(), Mutex::new(Some(VecDeque::new())));
+            let (reader, held_back) = Default::default();
+            return Ok(Arc::new(Mailbox { range, keys_only, backlog, _slots: slots, open, items, reader, held_back }));
         };
         Err(Error::overloaded(refusal, 1_000))
-    }
-}
-
-/// One watch's share of the node's watch limits. Released on drop.
-pub(crate) struct WatchSlot {
-    watches: Arc<WatchLimits>,
-    shards: usize,
-}
-
-impl Drop for WatchSlot {
-    fn drop(&mut self) {
-        let mut taken = lock(&self.watches.taken);
-        *taken = (taken.0 - 1, taken.1 - self.shards);
     }
 }
 
@@ -127,7 +122,7 @@ impl Backlog {
     /// fails with the number of bytes to reserve for the next attempt, which is 0 if only this backlog is full.
     fn add(self: &Arc<Self>, bytes: usize, reserved: Option<Permit>) -> Result<BacklogCharge, usize> {
         let held = self.bytes.load(Ordering::Relaxed);
-        if bytes > 0 && held >= BACKLOG_BYTES_MAX.min(self.connection.port_memory().bytes_max() / BACKLOG_DIVISOR) {
+        if bytes > 0 && held >= BACKLOG_BYTES_MAX.min(self.connection.port.bytes_max / BACKLOG_DIVISOR) {
             return Err(0);
         }
 
@@ -169,9 +164,12 @@ pub(crate) struct Mailbox {
     pub(crate) range: KeyRange,
     keys_only: bool,
     backlog: Arc<Backlog>,
-    slot: WatchSlot,
-    is_closed: AtomicBool,
-    waiting: Mutex<(VecDeque<MailboxItem>, Option<Waker>)>,
+    _slots: [Permit; 2],
+    /// The gauge of the node's open watches.
+    open: Gauge,
+    /// The queued items, or `None` once the watch is closed.
+    items: Mutex<Option<VecDeque<MailboxItem>>>,
+    reader: AtomicWaker,
     held_back: Mutex<HeldPolls>,
 }
 
@@ -187,14 +185,6 @@ struct HeldPolls {
 }
 
 impl Mailbox {
-    /// Creates the queue that buffers the shards' responses to a watch. The watch must [close](Self::close) it when it
-    /// is done.
-    pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: WatchSlot) -> Arc<Self> {
-        slot.watches.open.inc();
-        let (is_closed, waiting, held_back) = Default::default();
-        Arc::new(Self { range, keys_only, backlog, slot, is_closed, waiting, held_back })
-    }
-
     /// Records that flow control started holding back one of the watch's requests to a shard.
     pub(crate) fn hold_back(&self, now: Time) {
         let mut held = lock(&self.held_back);
@@ -222,24 +212,23 @@ impl Mailbox {
 
     /// Closes the watch's response queue, discarding all queued responses and any that arrive later.
     pub(crate) fn close(&self) {
-        self.slot.watches.open.dec();
-        self.is_closed.store(true, Ordering::Relaxed);
-        *lock(&self.waiting) = Default::default();
+        self.open.dec();
+        *lock(&self.items) = None;
+        self.reader.take();
     }
 
     /// Removes and returns the oldest item in the watch's response queue.
     pub(crate) fn take(&self) -> Option<MailboxItem> {
-        let mut waiting = lock(&self.waiting);
         // Free the queue's buffer once it is empty, so that an idle watch holds no memory.
-        waiting.0.pop_front().or_else(|| std::mem::take(&mut waiting.0).pop_front())
+        lock(&self.items).as_mut().and_then(|items| items.pop_front().or_else(|| std::mem::take(items).pop_front()))
     }
 
     /// Waits until the watch's response queue contains at least one item.
     pub(crate) fn until_non_empty(&self) -> impl Future<Output = ()> {
         std::future::poll_fn(|context| {
-            let mut waiting = lock(&self.waiting);
-            waiting.1 = Some(context.waker().clone());
-            if waiting.0.is_empty() { task::Poll::Pending } else { task::Poll::Ready(()) }
+            self.reader.register(context.waker());
+            let is_empty = lock(&self.items).as_ref().is_none_or(VecDeque::is_empty);
+            if is_empty { task::Poll::Pending } else { task::Poll::Ready(()) }
         })
     }
 }
@@ -268,28 +257,19 @@ pub(crate) struct Poll {
 impl Poll {
     /// Creates the in-flight state for one of a watch's requests to a shard. The response will be queued in `mailbox`.
     pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: WatchCall) -> Box<Self> {
-        let WatchCall {
-            id,
-            node,
-            shard,
-            deadline_micros,
-            request: ChangesRequest { arc, after, generation, unlisted, .. },
-            ..
-        } = ask;
-        let deadline_micros = u32::try_from(deadline_micros).unwrap_or(u32::MAX);
-        let unlisted = unlisted.map(Box::new);
+        let ChangesRequest { arc, after, generation, unlisted, .. } = ask.request;
         Box::new(Self {
             mailbox: Arc::clone(mailbox),
-            id,
-            node,
-            shard,
-            deadline_micros,
+            id: ask.id,
+            node: ask.node,
+            shard: ask.shard,
+            deadline_micros: u32::try_from(ask.deadline_micros).unwrap_or(u32::MAX),
             needed_bytes: 0,
             reserved: None,
             arc,
             after,
             generation: Generation::number(generation),
-            unlisted,
+            unlisted: unlisted.map(Box::new),
         })
     }
 
@@ -310,7 +290,7 @@ impl Poll {
 
     /// Returns whether the watch that made this request is still open.
     pub(crate) fn is_watch_open(&self) -> bool {
-        !self.mailbox.is_closed.load(Ordering::Relaxed)
+        lock(&self.mailbox.items).is_some()
     }
 
     /// Builds the `ChangesRequest` with which this watch poll asks its shard for changes.
@@ -356,18 +336,12 @@ impl Poll {
             }
         };
 
-        let mut waiting = lock(&mailbox.waiting);
         // Another event loop may have closed the watch in the meantime. A queued poll would then keep the mailbox alive
         // forever.
-        if mailbox.is_closed.load(Ordering::Relaxed) {
-            return;
+        if let Some(items) = &mut *lock(&mailbox.items) {
+            items.push_back(item);
         }
-        waiting.0.push_back(item);
-        let waker = waiting.1.take();
-        drop(waiting);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        mailbox.reader.wake();
     }
 }
 
@@ -393,8 +367,7 @@ mod tests {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
-        let open =
-            |connection| Mailbox::open(KeyRange::default(), false, Backlog::new(connection), watches.slot(1).unwrap());
+        let open = |connection| watches.admit(KeyRange::default(), false, Backlog::new(connection), 1).unwrap();
         let mailboxes: Vec<_> = connections.iter().map(open).collect();
         mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(large_change())))));
         assert!(memory.bytes() <= 4 * MIB);
@@ -413,7 +386,7 @@ mod tests {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connection = ConnectionState::open(&memory, None);
-        let open = |_| Mailbox::open(KeyRange::default(), false, Backlog::new(&connection), watches.slot(1).unwrap());
+        let open = |_| watches.admit(KeyRange::default(), false, Backlog::new(&connection), 1).unwrap();
         let mailboxes: Vec<_> = (0..500).map(open).collect();
 
         for mailbox in &mailboxes {
@@ -428,7 +401,8 @@ mod tests {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         let backlog = Backlog::new(&ConnectionState::open(&memory, None));
         let watches = WatchLimits::new(1_000, &Metrics::new());
-        let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
+        let mailbox = watches.admit(KeyRange::default(), false, backlog, 12).unwrap();
+        let taken = || (memory.held(Resource::Watches), memory.held(Resource::WatchedShards));
         let changes = large_change();
         for _ in 0..12 {
             poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
@@ -441,18 +415,21 @@ mod tests {
         let late = poll(&mailbox);
         mailbox.close();
         drop(mailbox);
-        assert_eq!((memory.bytes(), *lock(&watches.taken)), (0, (1, 12)), "a poll is still under way");
+        assert_eq!((memory.bytes(), taken()), (0, (1, 12)), "a poll is still under way");
         late.answer(Ok(Answer::Changes(Some(changes))));
-        assert_eq!((memory.bytes(), *lock(&watches.taken)), (0, (0, 0)));
+        assert_eq!((memory.bytes(), taken()), (0, (0, 0)));
     }
 
     #[test]
     fn watches_are_limited_by_their_number_and_by_their_shards() {
         let watches = WatchLimits::new(1, &Metrics::new());
-        let wide = watches.slot(230).unwrap();
-        assert!(watches.slot(11).err().unwrap().message().contains("240 shards"));
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
+        let backlog = || Backlog::new(&ConnectionState::open(&memory, None));
+        let admit = |shards| watches.admit(KeyRange::default(), false, backlog(), shards);
+        let wide = admit(230).unwrap();
+        assert!(admit(11).err().unwrap().message().contains("240 shards"));
         drop(wide);
-        let _slots: Vec<_> = (0..20).map(|_| watches.slot(1).unwrap()).collect();
-        assert!(watches.slot(1).err().unwrap().message().contains("20 watches"));
+        let _slots: Vec<_> = (0..20).map(|_| admit(1).unwrap()).collect();
+        assert!(admit(1).err().unwrap().message().contains("20 watches"));
     }
 }

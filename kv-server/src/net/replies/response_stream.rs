@@ -5,7 +5,7 @@ use std::{
     collections::VecDeque,
     pin::Pin,
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll, Waker},
@@ -24,13 +24,14 @@ use tonic::Status;
 use super::{mailbox, pending_charge::PendingCharge};
 use crate::{
     convert::answer_to_result,
-    net::admission::{ConnectionState, Permit, Resource, SMALL_VALUE_BYTES, StreamQueue, no_memory_for_value},
+    net::admission::{ConnectionState, Permit, Resource, SMALL_VALUE_BYTES, no_memory_for_value},
     support::locks::lock,
 };
 
 /// Maximum unsent bytes per batch stream. Above this, the client is assumed not to be reading, so the stream is closed
 /// and its queue is dropped. Admission limits the total across all streams of a port.
 const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
+const NOT_READING: &str = "the client is not reading its responses";
 
 /// The channel on which a single call receives its result.
 pub(crate) type CallSender = oneshot::Sender<Result<Answer, Error>>;
@@ -44,14 +45,6 @@ pub(crate) enum ReplyTo {
     Call(CallSender),
     /// The result goes to a watch on this node, which polled the shard for changes.
     Watch(Box<mailbox::Poll>),
-}
-
-/// A queued response message, with the number of results that it contains and the bytes that it counts towards memory
-/// limits.
-struct Outgoing {
-    message: Result<v1::BatchResponseMessage, Status>,
-    results: usize,
-    bytes: usize,
 }
 
 /// The sending half of the response channel of a batch stream (a gRPC stream that carries many operations). The stream
@@ -79,30 +72,14 @@ impl ResponseSender {
                 waker: None,
             }),
         });
-        connection.add_stream(Arc::<ResponseQueue>::downgrade(&queue));
+        connection.queues.add(&queue);
         let (is_from_node, takes_map_changes) = Default::default();
         (Arc::new(Self { queue: Arc::clone(&queue), is_from_node, takes_map_changes }), ResponseStream { queue })
-    }
-
-    /// Records whether the client accepts incremental shard map updates instead of full maps.
-    pub(crate) fn set_takes_map_changes(&self, takes: bool) {
-        self.takes_map_changes.store(takes, Ordering::Relaxed);
     }
 
     /// Returns whether the client accepts incremental shard map updates instead of full maps.
     pub(crate) fn takes_map_changes(&self) -> bool {
         self.takes_map_changes.load(Ordering::Relaxed)
-    }
-
-    /// Records whether the client opted in to progress notifications, which are empty response batches sent while its
-    /// large message is still being received. Must be called after the stream's welcome message is sent.
-    pub(crate) fn set_takes_progress(&self, takes: bool) {
-        lock(&self.queue.waiting).takes_progress = takes;
-    }
-
-    /// Marks the stream as opened by another node rather than by a client.
-    pub(crate) fn set_from_node(&self) {
-        self.is_from_node.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the stream was opened by another node rather than by a client.
@@ -134,7 +111,7 @@ impl ResponseSender {
 
         if value_bytes >= SMALL_VALUE_BYTES || is_range_result {
             let connection = &self.queue.connection;
-            let memory = connection.port_memory();
+            let memory = &connection.port;
             let bytes = if is_range_result { result.encoded_len() } else { value_bytes };
             // The port only accounts for results once they are flushed, so add the unflushed bytes here.
             let unflushed = waiting.read_bytes;
@@ -185,25 +162,29 @@ impl ResponseSender {
             };
             let count = message.iter().position(exceeds_limit).unwrap_or(message.len());
             let rest = message.split_off(count);
-            self.queue.send(&mut waiting, message, None, bytes);
+            waiting.send(message, None, bytes);
             message = rest;
         }
         drop(waiting);
         waker.into_iter().for_each(Waker::wake);
-        self.queue.connection.port_memory().enforce_limit();
+        self.queue.connection.port.enforce_limit();
     }
 
     /// Sends a shard map update to the client.
     pub(crate) fn push_map(&self, map: v1::ShardMap) {
         let bytes = map.encoded_len();
-        self.queue.send(&mut lock(&self.queue.waiting), Vec::new(), Some(map), bytes);
-        self.queue.connection.port_memory().enforce_limit();
+        lock(&self.queue.waiting).send(Vec::new(), Some(map), bytes);
+        self.queue.connection.port.enforce_limit();
     }
 
-    /// Sends the welcome message, which must be the first message on the stream.
-    pub(crate) fn welcome(&self, welcome: v1::Welcome) {
-        let message = Ok(v1::BatchResponseMessage { message: Some(Message::Welcome(welcome)) });
-        lock(&self.queue.waiting).push(Outgoing { message, results: 0, bytes: 0 });
+    /// Applies the options in the client's `hello`, and sends `welcome`, which must be the first message on the stream.
+    pub(crate) fn welcome(&self, hello: &v1::Hello, welcome: v1::Welcome) {
+        // Other nodes get the shard map elsewhere, and signal that with an impossible map version.
+        self.is_from_node.store(hello.map_version == u64::MAX, Ordering::Relaxed);
+        self.takes_map_changes.store(hello.takes_map_changes, Ordering::Relaxed);
+        let mut waiting = lock(&self.queue.waiting);
+        waiting.takes_progress = hello.takes_progress;
+        waiting.push(Ok(Message::Welcome(welcome)), 0);
     }
 
     /// Closes the stream, with the error `reason` if given. Messages that were already flushed are still sent.
@@ -224,7 +205,7 @@ impl Drop for ResponseSender {
 }
 
 /// The response messages of one streaming gRPC call that are waiting for the connection to send them.
-struct ResponseQueue {
+pub(crate) struct ResponseQueue {
     connection: Arc<ConnectionState>,
     outstanding: AtomicUsize,
     waiting: Mutex<QueueState>,
@@ -235,28 +216,44 @@ struct QueueState {
     results: Vec<v1::Result>,
     /// Total size in bytes of the unflushed results that carry bulk data: scan pages, watch changes and large values.
     read_bytes: usize,
-    messages: VecDeque<Outgoing>,
+    /// The messages that were flushed, each with the bytes that it counts towards memory limits.
+    messages: VecDeque<(Result<Message, Status>, usize)>,
     /// The memory of the queued `messages`.
     queued: Permit,
     /// Whether the stream has ended and accepts no more messages.
     has_ended: bool,
+    /// Whether the client opted in to progress notifications, which are empty response batches.
     takes_progress: bool,
     waker: Option<Waker>,
 }
 
 impl QueueState {
-    fn push(&mut self, outgoing: Outgoing) {
+    fn send(&mut self, results: Vec<v1::Result>, map: Option<v1::ShardMap>, bytes: usize) {
+        if !self.has_ended && self.queued.amount() + bytes > STREAM_UNREAD_BYTES_MAX {
+            return self.clear(Some(Status::resource_exhausted(NOT_READING)));
+        }
+        self.push(Ok(Message::Batch(v1::BatchResponse { results, map })), bytes);
+    }
+
+    fn push(&mut self, message: Result<Message, Status>, bytes: usize) {
         if self.has_ended {
             return;
         }
-        self.queued.set(self.queued.amount() + outgoing.bytes);
-        self.messages.push_back(outgoing);
+        self.queued.set(self.queued.amount() + bytes);
+        self.messages.push_back((message, bytes));
         self.wake();
+    }
+
+    fn clear(&mut self, reason: Option<Status>) {
+        self.queued.set(0);
+        self.messages = VecDeque::new();
+        self.results = Vec::new();
+        self.end(reason);
     }
 
     fn end(&mut self, reason: Option<Status>) {
         if let Some(status) = reason {
-            self.push(Outgoing { message: Err(status), results: 0, bytes: 0 });
+            self.push(Err(status), 0);
         }
         self.has_ended = true;
         self.wake();
@@ -269,46 +266,26 @@ impl QueueState {
     }
 }
 
-impl StreamQueue for ResponseQueue {
-    fn bytes(&self) -> usize {
+impl ResponseQueue {
+    /// Returns the total size in bytes of the responses that are queued and not yet passed to the connection.
+    pub(crate) fn bytes(&self) -> usize {
         lock(&self.waiting).queued.amount()
     }
 
-    fn report_progress(&self) {
+    /// Notifies the client that its large message is still being received, if the client opted in to progress
+    /// notifications.
+    pub(crate) fn report_progress(&self) {
         let mut waiting = lock(&self.waiting);
         // Only send when the queue is empty, so that notifications don't pile up for a client that isn't reading.
         if waiting.takes_progress && waiting.messages.is_empty() {
-            self.send(&mut waiting, Vec::new(), None, 0);
+            waiting.send(Vec::new(), None, 0);
         }
     }
 
-    fn close_unread(&self) {
-        self.clear(
-            &mut lock(&self.waiting),
-            Some(Status::resource_exhausted("the client is not reading its responses")),
-        );
-    }
-}
-
-impl ResponseQueue {
-    fn clear(&self, waiting: &mut QueueState, reason: Option<Status>) {
-        waiting.queued.set(0);
-        waiting.messages = VecDeque::new();
-        waiting.results = Vec::new();
-        waiting.end(reason);
-    }
-
-    fn send(&self, waiting: &mut QueueState, results: Vec<v1::Result>, map: Option<v1::ShardMap>, bytes: usize) {
-        if waiting.has_ended {
-            return;
-        }
-        if waiting.queued.amount() + bytes > STREAM_UNREAD_BYTES_MAX {
-            return self.clear(waiting, Some(Status::resource_exhausted("the client is not reading its responses")));
-        }
-        let count = results.len();
-        let batch = v1::BatchResponse { results, map };
-        let message = Ok(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) });
-        waiting.push(Outgoing { message, results: count, bytes });
+    /// Closes the stream because its client is not reading. The queued responses are dropped, and only an error is
+    /// sent.
+    pub(crate) fn close_unread(&self) {
+        lock(&self.waiting).clear(Some(Status::resource_exhausted(NOT_READING)));
     }
 }
 
@@ -323,55 +300,26 @@ impl Stream for ResponseStream {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut waiting = lock(&self.queue.waiting);
-        let Some(outgoing) = waiting.messages.pop_front() else {
+        let Some((message, bytes)) = waiting.messages.pop_front() else {
             if waiting.has_ended {
                 return Poll::Ready(None);
             }
             waiting.waker = Some(context.waker().clone());
             return Poll::Pending;
         };
-        let left = waiting.queued.amount() - outgoing.bytes;
+        let left = waiting.queued.amount() - bytes;
         waiting.queued.set(left);
         drop(waiting);
-        self.queue.outstanding.fetch_sub(outgoing.results, Ordering::Relaxed);
-        Poll::Ready(Some(outgoing.message))
+        if let Ok(Message::Batch(batch)) = &message {
+            self.queue.outstanding.fetch_sub(batch.results.len(), Ordering::Relaxed);
+        }
+        Poll::Ready(Some(message.map(|message| v1::BatchResponseMessage { message: Some(message) })))
     }
 }
 
 impl Drop for ResponseStream {
     fn drop(&mut self) {
-        self.queue.clear(&mut lock(&self.queue.waiting), None);
-    }
-}
-
-/// The set of a node's open batch streams (gRPC streams that carry many operations).
-#[derive(Default)]
-pub(crate) struct OpenStreams {
-    open: Mutex<Vec<Weak<ResponseSender>>>,
-}
-
-impl OpenStreams {
-    /// Adds a stream to the set, and prunes the streams that were dropped.
-    pub(crate) fn add(&self, sender: &Arc<ResponseSender>) {
-        let mut open = lock(&self.open);
-        open.retain(|sender| sender.strong_count() > 0);
-        open.push(Arc::downgrade(sender));
-    }
-
-    /// Returns whether any open stream was opened by another node.
-    pub(crate) fn any_from_node(&self) -> bool {
-        let mut found = false;
-        self.for_each(|sender| found |= sender.is_from_node() && !sender.is_closed());
-        found
-    }
-
-    /// Calls `work` for each open stream.
-    pub(crate) fn for_each(&self, work: impl FnMut(Arc<ResponseSender>)) {
-        let open: Vec<_> = {
-            let open = lock(&self.open);
-            open.iter().filter_map(Weak::upgrade).collect()
-        };
-        open.into_iter().for_each(work);
+        lock(&self.queue.waiting).clear(None);
     }
 }
 
@@ -466,7 +414,7 @@ pub(crate) mod tests {
         fill(&sender, 70);
         assert!(sender.is_closed());
         assert_eq!(sender.queue.bytes(), 0);
-        assert_eq!(sender.queue.connection.port_memory().bytes(), 0);
+        assert_eq!(sender.queue.connection.port.bytes(), 0);
         let only = messages.try_next().unwrap();
         assert_eq!(only.unwrap_err().code(), tonic::Code::ResourceExhausted);
         assert!(messages.try_next().is_none());
@@ -510,6 +458,6 @@ pub(crate) mod tests {
         assert!(other.is_closed());
         other.answer(1, get_result(1));
         other.flush();
-        assert_eq!(other.queue.connection.port_memory().bytes(), 0);
+        assert_eq!(other.queue.connection.port.bytes(), 0);
     }
 }

@@ -112,16 +112,15 @@ impl WatchDriver {
         let arcs = range.arcs(map.map());
         let followed = arcs.len().max(in_token).max(token_bytes / TOKEN_BYTES_PER_SHARD);
         let begun = Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map)
-            .and_then(|watcher| Ok((watcher, shared.clients.watches.slot(followed)?)));
+            .and_then(|watcher| Ok((watcher, shared.clients.watches.admit(range, keys_only, backlog, followed)?)));
         // A watch may stay open for days, so complete its audit line now.
         if let Some(line) = line {
             line.end(begun.as_ref().err());
         }
-        let (mut watcher, slot) = begun?;
+        let (mut watcher, mailbox) = begun?;
 
         self.polls.retain(&map);
         shared.metrics.requests.record_received(1, false);
-        let mailbox = Mailbox::open(range, keys_only, backlog, slot);
         let updates = watcher.started().into_iter();
 
         let stage = if updates.len() > 0 {

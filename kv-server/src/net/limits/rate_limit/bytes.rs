@@ -69,13 +69,11 @@ pub(crate) struct Traffic {
 impl Traffic {
     /// Captures a connection's received message totals and its port's current load, for throttling decisions.
     pub(crate) fn of(connection: &ConnectionState) -> Self {
-        let is_under_pressure =
-            connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSURE_DIVISOR;
         Self {
             complete_bytes: connection.complete_bytes(),
             held_bytes: connection.held(Resource::PartialBytes) as u64,
-            is_under_pressure,
-            throttled: connection.port_memory().held(Resource::Throttled) as u64,
+            is_under_pressure: connection.port.request_bytes() > connection.port.bytes_max / PRESSURE_DIVISOR,
+            throttled: connection.port.held(Resource::Throttled) as u64,
         }
     }
 

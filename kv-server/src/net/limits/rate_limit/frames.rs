@@ -52,11 +52,11 @@ pub(crate) struct FrameLimiter {
     /// the remainder of sent bytes that has not been credited yet.
     sent_bytes: usize,
     /// Number of RST_STREAM frames that may still be parsed before the rest of the connection's input is held back.
-    resets_left: usize,
+    pub(super) resets_left: usize,
     /// Number of HEADERS frames that may still be parsed before the rest of the connection's input is held back.
     pub(super) calls_left: usize,
     /// Whether at least one HTTP/2 frame header was received.
-    speaks_http2: bool,
+    pub(super) speaks_http2: bool,
 }
 
 /// The result of scanning a chunk of received bytes for HTTP/2 frames.
@@ -83,22 +83,6 @@ impl FrameLimiter {
             calls_left: usize::MAX,
             speaks_http2: false,
         }
-    }
-
-    /// Sets how many more RST_STREAM frames may be parsed before the rest of the connection's input is held back.
-    pub(crate) fn allow_resets(&mut self, resets: usize) {
-        self.resets_left = resets;
-    }
-
-    /// Returns whether the connection has reached its current limit on HTTP/2 RST_STREAM frames, so that no more input
-    /// may be parsed for now.
-    pub(crate) fn is_at_last_reset(&self) -> bool {
-        self.resets_left == 0
-    }
-
-    /// Returns whether the connection has sent any HTTP/2 frames.
-    pub(crate) fn speaks_http2(&self) -> bool {
-        self.speaks_http2
     }
 
     /// Returns whether the connection may still send control or empty frames without being throttled.
@@ -172,10 +156,8 @@ impl FrameLimiter {
     /// send unthrottled.
     pub(crate) fn record_sent(&mut self, bytes: usize) {
         self.sent_bytes += bytes;
-        if self.sent_bytes >= BYTES_PER_FRAME {
-            self.earn((self.sent_bytes / BYTES_PER_FRAME) as i64);
-            self.sent_bytes %= BYTES_PER_FRAME;
-        }
+        self.earn((self.sent_bytes / BYTES_PER_FRAME) as i64);
+        self.sent_bytes %= BYTES_PER_FRAME;
     }
 }
 
@@ -254,11 +236,11 @@ mod tests {
         let pair = [frame(1, 60), frame(3, 4)].concat();
         let bytes = pair.repeat(5);
         let mut frame_limit = after_preface();
-        frame_limit.allow_resets(2);
+        frame_limit.resets_left = 2;
         let first = frame_limit.read(&bytes).bytes;
-        assert_eq!((first, frame_limit.is_at_last_reset()), (2 * pair.len() - 4, true));
+        assert_eq!((first, frame_limit.resets_left), (2 * pair.len() - 4, 0));
         assert_eq!(frame_limit.read(&bytes[first..]).bytes, 0);
-        frame_limit.allow_resets(usize::MAX);
+        frame_limit.resets_left = usize::MAX;
         assert_eq!(frame_limit.read(&bytes[first..]).bytes, bytes.len() - first);
         assert_eq!((frame_limit.skip, frame_limit.header_bytes), (0, 0));
     }

@@ -32,7 +32,7 @@ use tokio::{
 
 use self::{
     bytes::{ByteLimiter, Traffic},
-    frames::FrameLimiter,
+    frames::{FrameLimiter, FrameScan},
 };
 use crate::net::admission::{ConnectionState, Permit, Resource};
 
@@ -75,7 +75,7 @@ impl RateLimiter {
     pub(crate) fn new(connection: Arc<ConnectionState>, slowed: IntCounter) -> Self {
         let now = Instant::now();
         let mut frame_limit = FrameLimiter::new(now);
-        frame_limit.allow_resets(RESETS_PER_BATCH);
+        frame_limit.resets_left = RESETS_PER_BATCH;
         frame_limit.calls_left = CALLS_PER_BATCH;
         Self {
             connection,
@@ -141,7 +141,7 @@ impl RateLimiter {
     /// Records that the socket has no more data to read, and restarts the count of RST_STREAM frames. This is safe
     /// because the HTTP/2 server accepts all calls received so far before the next read.
     pub(crate) fn record_drained(&mut self) {
-        self.frame_limit.allow_resets(RESETS_PER_BATCH);
+        self.frame_limit.resets_left = RESETS_PER_BATCH;
         self.reset_batches = 0;
     }
 
@@ -152,8 +152,12 @@ impl RateLimiter {
             self.byte_limit.add_data(bytes.len());
             return bytes.len();
         }
-        let passed = self.scan(bytes);
-        if self.frame_limit.is_at_last_reset() {
+        let FrameScan { bytes: passed, data_bytes } = self.frame_limit.read(bytes);
+        self.byte_limit.add_data(data_bytes);
+        if self.frame_limit.speaks_http2 {
+            self.connection.set_speaks_http2();
+        }
+        if self.frame_limit.resets_left == 0 {
             self.end_reset_batch();
         } else if self.frame_limit.calls_left == 0 {
             self.end_call_batch();
@@ -164,32 +168,23 @@ impl RateLimiter {
         passed
     }
 
-    fn scan(&mut self, bytes: &[u8]) -> usize {
-        let scanned = self.frame_limit.read(bytes);
-        self.byte_limit.add_data(scanned.data_bytes);
-        if self.frame_limit.speaks_http2() {
-            self.connection.set_speaks_http2();
-        }
-        scanned.bytes
-    }
-
     /// Pauses reading after a full batch of HTTP/2 RST_STREAM frames, and resets the count for the next batch.
     fn end_reset_batch(&mut self) {
-        self.frame_limit.allow_resets(RESETS_PER_BATCH);
+        self.frame_limit.resets_left = RESETS_PER_BATCH;
         self.reset_batches += 1;
 
         let mut pause = RESET_BATCH_DELAY;
         if self.reset_batches > BURST_BATCHES_MAX {
             self.throttled = Some(self.connection.charge(Resource::Throttled, 1));
             self.slowed.inc();
-            pause *= self.connection.port_memory().held(Resource::Throttled) as u32;
+            pause *= self.connection.port.held(Resource::Throttled) as u32;
         }
         self.pause = Some(Box::pin(sleep(pause)));
     }
 
     /// Takes a turn for the next batch of calls. Pauses reading if other connections are ahead in the queue.
     fn end_call_batch(&mut self) {
-        let queue = Arc::clone(&self.connection.port_memory().call_batches);
+        let queue = Arc::clone(&self.connection.port.call_batches);
         let uncontended = Arc::clone(&queue).try_lock_owned();
         let must_wait = uncontended.is_err();
 

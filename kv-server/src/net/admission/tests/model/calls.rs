@@ -17,7 +17,7 @@ use crate::{
         admission::{
             ConnectionState, Demand, OpenCall, PortMemory, ScanMemory, TopicMemory, ledger::Ledger, tests::watch_data,
         },
-        replies::mailbox::{Backlog, Mailbox, MailboxItem, WatchLimits},
+        replies::mailbox::{Backlog, MailboxItem, WatchLimits},
     },
     telemetry::metrics::{Metrics, UnreadCounters},
 };
@@ -36,7 +36,7 @@ pub(super) enum Call {
 
 pub(super) struct Node {
     pub(super) memory: Arc<PortMemory>,
-    watches: Arc<WatchLimits>,
+    watches: WatchLimits,
 }
 
 async fn read_from_shard(bytes: usize) -> Result<((), usize), Error> {
@@ -109,7 +109,7 @@ impl Node {
     }
 
     async fn await_event(&self, connection: &Arc<ConnectionState>, bytes: usize) -> Result<MailboxItem, Error> {
-        let mailbox = Mailbox::open(KeyRange::default(), false, Backlog::new(connection), self.watches.slot(1)?);
+        let mailbox = self.watches.admit(KeyRange::default(), false, Backlog::new(connection), 1)?;
         let mut poll = watch_data::poll(&mailbox);
         loop {
             read_from_shard(bytes).await?;

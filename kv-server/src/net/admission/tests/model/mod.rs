@@ -167,10 +167,10 @@ impl Model {
                 continue;
             }
             let used = memory.bytes() + memory.request_bytes();
-            if used > memory.bytes_max() {
+            if used > memory.bytes_max {
                 return self.report(format!("{used} bytes are in use"));
             }
-            if used > memory.bytes_max() / 100 * ORDINARY_PERCENT {
+            if used > memory.bytes_max / 100 * ORDINARY_PERCENT {
                 *self.last_pressure.borrow_mut() = Some(Instant::now());
             }
         }
