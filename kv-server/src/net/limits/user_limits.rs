@@ -9,73 +9,57 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, Weak},
 };
 
-use kv_core::{error::Error, types::Time, users::Limits};
+use kv_core::{error::Error, users::Limits};
+use tokio::time::Instant;
 
-use crate::{
-    net::admission::ConnectionState,
-    support::{clock, locks::lock},
-};
+use crate::{net::admission::ConnectionState, support::locks::lock};
 
-/// Scale factor for token bucket balances, which are stored in millionths of a token. That way, each microsecond
+/// Scale factor for token bucket balances, which are stored in billionths of a token. That way, each nanosecond
 /// refills a whole number of units at any rate.
-const MILLION: i128 = 1_000_000;
+const BILLION: i128 = 1_000_000_000;
 /// Maximum retry delay suggested to a rate-limited client, in milliseconds. It is capped because the limit may be
 /// lifted in the meantime.
 const WAIT_MILLIS_MAX: i128 = 1_000;
 
-/// A source of the node's current time, which tests can replace.
-pub(crate) trait Clock {
-    fn now(&self) -> Time;
-}
-
-/// The `Clock` implementation that reads the node's real clock.
-pub(crate) struct NodeClock;
-
-impl Clock for NodeClock {
-    fn now(&self) -> Time {
-        clock::now()
-    }
-}
-
 /// A token bucket that holds `limit` tokens and refills from empty in one second.
 struct TokenBucket {
     limit: i128,
-    /// The bucket's balance in millionths of a token, and the time of its last refill. The balance is negative if the
+    /// The bucket's balance in billionths of a token, and the time of its last refill. The balance is negative if the
     /// user was charged more than was available.
-    balance: Mutex<(i128, Time)>,
+    balance: Mutex<(i128, Instant)>,
 }
 
 impl TokenBucket {
-    fn new(limit: u32, now: Time) -> Option<Self> {
+    fn new(limit: u32) -> Option<Self> {
         let limit = i128::from(limit);
-        (limit > 0).then(|| Self { limit, balance: Mutex::new((limit * MILLION, now)) })
+        (limit > 0).then(|| Self { limit, balance: Mutex::new((limit * BILLION, Instant::now())) })
     }
 
-    fn refill(&self, now: Time) -> MutexGuard<'_, (i128, Time)> {
+    fn refill(&self) -> MutexGuard<'_, (i128, Instant)> {
         let mut left = lock(&self.balance);
-        let filled = left.0 + i128::from(now.micros_since(left.1)) * self.limit;
-        *left = (filled.min(self.limit * MILLION), now.max(left.1));
+        let now = Instant::now();
+        let filled = left.0 + (now - left.1).as_nanos() as i128 * self.limit;
+        *left = (filled.min(self.limit * BILLION), now);
         left
     }
 
     /// Takes `wanted` tokens, or fails with the number of milliseconds to wait for them. A request for more than the
     /// bucket's capacity succeeds once the bucket is full, and leaves a negative balance.
-    fn take(&self, wanted: usize, now: Time) -> Result<(), u64> {
-        let mut left = self.refill(now);
+    fn take(&self, wanted: usize) -> Result<(), u64> {
+        let mut left = self.refill();
         let wanted = wanted as i128;
-        let deficit = wanted.min(self.limit) * MILLION - left.0;
+        let deficit = wanted.min(self.limit) * BILLION - left.0;
         if deficit > 0 {
-            return Err((deficit / self.limit / 1_000 + 1).min(WAIT_MILLIS_MAX) as u64);
+            return Err((deficit / self.limit / 1_000_000 + 1).min(WAIT_MILLIS_MAX) as u64);
         }
-        left.0 -= wanted * MILLION;
+        left.0 -= wanted * BILLION;
         Ok(())
     }
 }
 
 /// Enforces one user's limits on operations per second, bytes per second and connections.
-pub(crate) struct UserRateLimiter<C: Clock = NodeClock> {
+pub(crate) struct UserRateLimiter {
     pub(crate) limits: Limits,
-    clock: C,
     operations: Option<TokenBucket>,
     bytes: Option<TokenBucket>,
     /// The user's open connections, keyed by their memory address. The weak pointers prevent an address from being
@@ -83,24 +67,20 @@ pub(crate) struct UserRateLimiter<C: Clock = NodeClock> {
     connections: Mutex<BTreeMap<usize, Weak<ConnectionState>>>,
 }
 
-impl<C: Clock> UserRateLimiter<C> {
-    pub(crate) fn new(limits: Limits, clock: C) -> Self {
-        let operations = TokenBucket::new(limits.operations, clock.now());
-        let bytes = TokenBucket::new(limits.bytes, clock.now());
-        Self { limits, clock, operations, bytes, connections: Mutex::default() }
+impl UserRateLimiter {
+    pub(crate) fn new(limits: Limits) -> Self {
+        let [operations, bytes] = [limits.operations, limits.bytes].map(TokenBucket::new);
+        Self { limits, operations, bytes, connections: Mutex::default() }
     }
 
     /// Charges one operation with `bytes` request bytes to the user. Fails with an overload error if the user is at a
     /// rate limit.
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
-        let now = self.clock.now();
         if let Some(rate) = &self.operations {
-            rate.take(1, now)
-                .map_err(|ms| Error::overloaded("the user is at its limit of operations per second", ms))?;
+            rate.take(1).map_err(|ms| Error::overloaded("the user is at its limit of operations per second", ms))?;
         }
         if let Some(rate) = &self.bytes {
-            rate.take(bytes, now)
-                .map_err(|ms| Error::overloaded("the user is at its limit of bytes per second", ms))?;
+            rate.take(bytes).map_err(|ms| Error::overloaded("the user is at its limit of bytes per second", ms))?;
         }
         Ok(())
     }
@@ -108,13 +88,13 @@ impl<C: Clock> UserRateLimiter<C> {
     /// Checks that the user has not overdrawn their bytes-per-second limit. If they have, fails with the number of
     /// milliseconds to wait.
     pub(crate) fn check_byte_debt(&self) -> Result<(), u64> {
-        self.bytes.as_ref().map_or(Ok(()), |rate| rate.take(0, self.clock.now()))
+        self.bytes.as_ref().map_or(Ok(()), |rate| rate.take(0))
     }
 
     /// Charges the size of a response to the user's byte rate, even if the balance becomes negative.
     pub(crate) fn charge_bytes(&self, bytes: usize) {
         if let Some(rate) = self.bytes.as_ref().filter(|_| bytes > 0) {
-            rate.refill(self.clock.now()).0 -= bytes as i128 * MILLION;
+            rate.refill().0 -= bytes as i128 * BILLION;
         }
     }
 
@@ -122,7 +102,7 @@ impl<C: Clock> UserRateLimiter<C> {
     /// the one operation that was already charged when the request was admitted.
     pub(crate) fn charge_snapshot_open(&self, shards: usize) {
         if let Some(rate) = &self.operations {
-            rate.refill(self.clock.now()).0 -= shards.saturating_sub(1) as i128 * MILLION;
+            rate.refill().0 -= shards.saturating_sub(1) as i128 * BILLION;
         }
     }
 
@@ -145,20 +125,15 @@ impl<C: Clock> UserRateLimiter<C> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
+    use std::time::Duration;
+
+    use tokio::time::advance;
 
     use super::*;
 
-    impl Clock for &Cell<Time> {
-        fn now(&self) -> Time {
-            self.get()
-        }
-    }
-
     /// Returns the number of operations that a client completes in 100 seconds if it honours every retry delay.
-    fn served(limits: Limits, request_bytes: usize, answer_bytes: usize) -> u32 {
-        let clock = &Cell::new(Time(0));
-        let limiter = UserRateLimiter::new(limits, clock);
+    async fn served(limits: Limits, request_bytes: usize, answer_bytes: usize) -> u32 {
+        let limiter = UserRateLimiter::new(limits);
         let mut served = 0;
         let mut waited = 0;
         while waited < 100_000 {
@@ -168,7 +143,7 @@ mod tests {
                     served += 1;
                 }
                 Err(ms) => {
-                    clock.set(clock.get().plus_micros(ms * 1_000));
+                    advance(Duration::from_millis(ms)).await;
                     waited += ms;
                 }
             }
@@ -176,28 +151,26 @@ mod tests {
         served
     }
 
-    #[test]
-    fn opening_a_snapshot_costs_one_operation_per_shard() {
-        let clock = &Cell::new(Time(0));
-        let limiter = UserRateLimiter::new(Limits { operations: 10, ..Limits::default() }, clock);
+    #[tokio::test(start_paused = true)]
+    async fn opening_a_snapshot_costs_one_operation_per_shard() {
+        let limiter = UserRateLimiter::new(Limits { operations: 10, ..Limits::default() });
         limiter.take(0).unwrap();
         limiter.charge_snapshot_open(7);
         assert_eq!((0..10).filter(|_| limiter.take(0).is_ok()).count(), 3);
     }
 
-    #[test]
-    fn an_idle_user_pays_its_debt() {
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_user_pays_its_debt() {
         for (seconds, is_served) in [(90, false), (101, true)] {
-            let clock = &Cell::new(Time(0));
-            let limiter = UserRateLimiter::new(Limits { bytes: 1_000, ..Limits::default() }, clock);
+            let limiter = UserRateLimiter::new(Limits { bytes: 1_000, ..Limits::default() });
             limiter.charge_bytes(100_000);
-            clock.set(Time(seconds * 1_000_000));
+            advance(Duration::from_secs(seconds)).await;
             assert_eq!(limiter.take(1).is_ok(), is_served);
         }
     }
 
-    #[test]
-    fn a_user_gets_its_rate_whatever_the_sizes_of_requests_and_answers() {
+    #[tokio::test(start_paused = true)]
+    async fn a_user_gets_its_rate_whatever_the_sizes_of_requests_and_answers() {
         let bytes = Limits { bytes: 1_000, ..Limits::default() };
         for (limits, request, answer, expected) in [
             (Limits { operations: 10, ..Limits::default() }, 1 << 20, 1 << 20, 1_000..=1_010),
@@ -208,7 +181,7 @@ mod tests {
             (Limits { bytes: 600_000_000, ..bytes }, 60_000_000, 0, 1_000..=1_010),
             (Limits { bytes: 4_000_000_000, ..bytes }, 0, 400_000_000, 1_000..=1_011),
         ] {
-            let served = served(limits, request, answer);
+            let served = served(limits, request, answer).await;
             assert!(expected.contains(&served), "{served} of {request} and {answer} bytes");
         }
     }

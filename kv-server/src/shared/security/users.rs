@@ -16,7 +16,7 @@ use kv_core::{
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    net::limits::user_limits::{NodeClock, UserRateLimiter},
+    net::limits::user_limits::UserRateLimiter,
     shared::{identity::NodeIdentity, small_files::SmallFiles},
     support::{locks::lock, stop::StopSignal},
 };
@@ -76,8 +76,7 @@ impl KnownUsers {
         let mut before = std::mem::take(&mut *rate_limiters);
         for user in users.iter().filter(|user| user.limits != Limits::default()) {
             let existing = before.remove(&user.id).filter(|limiter| limiter.limits == user.limits);
-            rate_limiters
-                .insert(user.id, existing.unwrap_or_else(|| Arc::new(UserRateLimiter::new(user.limits, NodeClock))));
+            rate_limiters.insert(user.id, existing.unwrap_or_else(|| Arc::new(UserRateLimiter::new(user.limits))));
         }
         match users.version() {
             0 => tracing::warn!(
