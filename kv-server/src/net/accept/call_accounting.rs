@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures_util::{
     FutureExt,
     future::{BoxFuture, Either},
@@ -62,8 +62,9 @@ impl CountedCalls {
     ) -> BoxFuture<'static, Result<http::Response<ResponseBody>, Infallible>> {
         let is_of_client = self.closing.is_some();
         let method = Method::of_path(request.uri().path());
-        let is_streaming = method.is_some_and(is_streaming);
-        let admission = if is_of_client { admit(connection, method, request.headers()) } else { Ok(None) };
+        let demand = method.and_then(|method| slot_demand(method, request.headers()));
+        let is_streaming = matches!(demand, Some(Demand::Stream { .. }));
+        let admission = if is_of_client { admit(connection, demand.filter(|_| is_streaming)) } else { Ok(None) };
         let stream_slot = match admission {
             Ok(stream_slot) => stream_slot,
             Err(error) => {
@@ -85,12 +86,7 @@ impl CountedCalls {
         let call = connection.call(header_bytes.sum());
         let call = Arc::new(if is_streaming { call.streaming(method == Some(Method::Scan)) } else { call });
 
-        // Gets don't need a slot, because they wait for memory for their values instead.
-        let demand = match method.filter(|_| is_of_client && !is_streaming) {
-            None | Some(Method::Get | Method::GetTtl) => None,
-            Some(method) if method.effect() == Effect::Read => Some(Demand::Read),
-            Some(_) => Some(Demand::Write),
-        };
+        let demand = demand.filter(|_| is_of_client && !is_streaming);
         let mut request = request.map(|body| RequestBody::new(Some(body), Arc::clone(&call), demand));
         request.extensions_mut().insert(Arc::clone(connection));
 
@@ -115,30 +111,29 @@ impl CountedCalls {
     }
 }
 
-/// Returns whether calls of this method may keep their HTTP/2 stream open for a long time.
-fn is_streaming(method: Method) -> bool {
-    use Method::{Batch, Claim, Scan, Subscribe, Watch, WatchTopology};
-    matches!(method, Batch | Claim | Scan | Subscribe | Watch | WatchTopology)
+/// Returns the slot that a client's call needs. Gets need none, because they wait for memory for their values instead.
+fn slot_demand(method: Method, headers: &http::HeaderMap) -> Option<Demand> {
+    use Method::{Batch, Claim, Get, GetTtl, Scan, Subscribe, Watch, WatchTopology};
+    match method {
+        Get | GetTtl => None,
+        Batch | Claim | Scan | Subscribe | Watch | WatchTopology => {
+            Some(Demand::Stream { is_watch: method == Watch, is_proxied: headers.contains_key("x-forwarded-proto") })
+        }
+        _ if method.effect() == Effect::Read => Some(Demand::Read),
+        _ => Some(Demand::Write),
+    }
 }
 
-/// Admits a client's call, and returns the slot that a streaming call must wait for. This runs before the call is set
-/// up, so that a flood of rejected calls uses little memory.
-fn admit(
-    connection: &Arc<ConnectionState>,
-    method: Option<Method>,
-    headers: &http::HeaderMap,
-) -> Result<Option<PendingPermit>, Error> {
-    let streaming = method.filter(|method| is_streaming(*method));
-    if connection.rejects_call(streaming.is_some()) {
+/// Admits a client's call and, if it is a `stream`, returns the slot that it must wait for. This runs before the call
+/// is set up, so that a flood of rejected calls uses little memory.
+fn admit(connection: &Arc<ConnectionState>, stream: Option<Demand>) -> Result<Option<PendingPermit>, Error> {
+    if connection.rejects_call(stream.is_some()) {
         return Err(no_memory_for_request());
     }
-
-    let Some(method) = streaming else { return Ok(None) };
-    let is_proxied = headers.contains_key("x-forwarded-proto");
-    Ok(Some(match connection.admit(Demand::Stream { is_watch: method == Method::Watch, is_proxied }) {
-        Either::Left(decided) => Either::Left(std::future::ready(Ok(decided.into_inner()?))),
-        waiting => waiting,
-    }))
+    match stream.map(|demand| connection.admit(demand)) {
+        Some(Either::Left(decided)) => Ok(Some(Either::Left(std::future::ready(Ok(decided.into_inner()?))))),
+        undecided => Ok(undecided),
+    }
 }
 
 /// A request extension attached to a client's streaming call once it has its slot.
@@ -166,10 +161,7 @@ async fn route_streaming(
 
     match slot {
         Ok(slot) => call.keep(slot),
-        Err(error) => {
-            request.body_mut().discard();
-            return error_to_status(&error).into_http();
-        }
+        Err(error) => return request.body_mut().reject(&error).into_http(),
     }
     if method == Method::Scan {
         call.set_finite();
@@ -306,16 +298,17 @@ impl RequestBody {
     }
 
     fn refuse(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.discard();
-        Poll::Ready(Some(Err(error_to_status(&no_memory_for_request()))))
+        Poll::Ready(Some(Err(self.reject(&no_memory_for_request()))))
     }
 
-    fn discard(&mut self) {
+    /// Discards the rest of the body and releases its memory. Returns the status for `error`.
+    fn reject(&mut self, error: &Error) -> Status {
         if let Some(body) = self.body.take() {
             discard(body, self.call.connection());
         }
         (self.demand, self.slot) = (None, None);
         self.charge.set(0);
+        error_to_status(error)
     }
 }
 
@@ -328,32 +321,27 @@ impl Body for RequestBody {
             return self.refuse();
         }
 
-        let polled = if self.buffered.is_empty() {
+        let frame = if self.buffered.is_empty() {
             let Some(body) = &mut self.body else { return self.poll_end(context) };
-            Pin::new(body).poll_frame(context).map_err(|error| Status::from_error(error.into()))
-        } else {
-            self.charge.set(0);
-            Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.buffered).into()))))
-        };
-        let mut is_over = false;
-        match &polled {
-            Poll::Ready(Some(Ok(frame))) => match frame.data_ref() {
-                Some(piece) => self.take(piece.chunk()),
-                None => is_over = true,
-            },
-            Poll::Ready(Some(Err(_))) => is_over = true,
-            Poll::Ready(None) => {
+            let Some(frame) = ready!(Pin::new(body).poll_frame(context)) else {
                 self.body = None;
                 return self.poll_end(context);
-            }
-            Poll::Pending => {}
+            };
+            frame.map_err(|error| Status::from_error(error.into()))
+        } else {
+            self.charge.set(0);
+            Ok(Frame::data(std::mem::take(&mut self.buffered).into()))
+        };
+        let piece = frame.as_ref().ok().and_then(Frame::data_ref);
+        if let Some(piece) = piece {
+            self.take(piece);
         }
         // A call with one request message may start once that message is complete and the body has ended. A stream may
         // start once a message follows its handshake.
-        if self.complete_messages > 1 || (is_over && self.complete_messages == 1) {
+        if self.complete_messages > 1 || (piece.is_none() && self.complete_messages == 1) {
             self.call.set_begun();
         }
-        polled
+        Poll::Ready(Some(frame))
     }
 
     fn is_end_stream(&self) -> bool {
