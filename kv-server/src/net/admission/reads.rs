@@ -200,3 +200,27 @@ impl TopicMemory {
         reserved.set(0);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+    use crate::{
+        net::admission::{PortMemory, UNREAD_BYTES_MIN},
+        telemetry::metrics::UnreadCounters,
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_on_an_unresponsive_shard_delay_other_scans_only_until_their_reservations_expire() {
+        let port = PortMemory::new(UNREAD_BYTES_MIN, UnreadCounters::unregistered());
+        let scan = || ScanMemory::new(&ConnectionState::open(&port, None));
+        let rounds = UNREAD_BYTES_MIN / 2 / SCAN_BYTES;
+        let stuck: Vec<_> = (0..rounds).map(|_| tokio::spawn(scan().fetch(pending::<Result<(), Error>>()))).collect();
+
+        let began = Instant::now();
+        timeout(DEADLINE_MAX, scan().fetch(ready(Ok(())))).await.unwrap().unwrap();
+        assert_eq!(began.elapsed(), ROUND_RESERVATION_MAX);
+        assert!(!stuck.iter().any(|round| round.is_finished()), "a slow round must keep running");
+    }
+}
