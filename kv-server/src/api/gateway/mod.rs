@@ -33,7 +33,7 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-use self::{relay::forwarder, route::Route, scan::ScanDriver, watch::WatchDriver};
+use self::{relay::forwarder, route::Route, watch::WatchDriver};
 #[cfg(feature = "traces")]
 use crate::telemetry::traces;
 use crate::{
@@ -52,33 +52,31 @@ pub(crate) use self::scan::ScanPages;
 #[derive(Clone)]
 pub(crate) struct Gateway {
     shared: Arc<Shared>,
-    calls: Arc<Forwarder>,
-    /// Forwards long polls for topic messages to other nodes. It has its own streams, so that long polls can't fill up
-    /// the streams used by ordinary calls.
-    long_polls: Arc<Forwarder>,
-    scans: Arc<ScanDriver>,
-    watches: Arc<WatchDriver>,
-    layouts: Arc<LayoutCache>,
+    state: Arc<GatewayState>,
     is_local_only: bool,
     /// Whether gets wait for memory for their values. A topic reader admits its messages itself.
     admits_values: bool,
 }
 
+/// What the clones of a gateway share. It is one allocation, because every unary call clones its gateway.
+struct GatewayState {
+    calls: Forwarder,
+    /// Forwards long polls for topic messages to other nodes. It has its own streams, so that long polls can't fill up
+    /// the streams used by ordinary calls.
+    long_polls: Forwarder,
+    /// Forwards scan page requests to other nodes. It has its own streams, so that large pages don't delay the
+    /// responses to ordinary calls.
+    pages: Forwarder,
+    watches: Arc<WatchDriver>,
+    layouts: LayoutCache,
+}
+
 impl Gateway {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
-        let calls = Arc::new(forwarder(shared));
-        let scans = ScanDriver::new(shared);
+        let [calls, long_polls, pages] = std::array::from_fn(|_| forwarder(shared));
         let watches = WatchDriver::new(shared);
-        Self {
-            shared: Arc::clone(shared),
-            calls,
-            long_polls: Arc::new(forwarder(shared)),
-            scans,
-            watches,
-            layouts: Arc::default(),
-            is_local_only: false,
-            admits_values: true,
-        }
+        let state = Arc::new(GatewayState { calls, long_polls, pages, watches, layouts: LayoutCache::default() });
+        Self { shared: Arc::clone(shared), state, is_local_only: false, admits_values: true }
     }
 
     /// Restricts the gateway so that calls and scans are served only by this node's own replicas.
@@ -96,15 +94,14 @@ impl Gateway {
     ) -> Result<v1::result::Result, Error> {
         let method = Method::of_wire(Some(&call));
         let counted = self.shared.metrics.requests.call(method);
-        let route = Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only);
-        let admits_value = self.admits_values && matches!(method, Method::Get | Method::GetTtl);
+        let route = Route::new(self, timeout);
         #[cfg(feature = "traces")]
         if traces::Trace::current().is_some() {
-            let routed = Box::pin(route.call(caller, call, admits_value));
+            let routed = Box::pin(route.call(caller, call));
             let (name, kind) = (method.label(), opentelemetry::trace::SpanKind::Server);
             return counted.finish(traces::span(name, kind, self.shared.identity.node(), None, routed).await);
         }
-        counted.finish(route.call(caller, call, admits_value).await)
+        counted.finish(route.call(caller, call).await)
     }
 
     /// Executes a unary snapshot call and records it in the metrics.
@@ -131,23 +128,15 @@ impl Gateway {
     }
 
     /// Opens a watch. The returned stream ends only after yielding an error, and never yields a `FAILED` response.
+    ///
+    /// The watches of one client stream share `backlog`, which accounts for the responses that the client hasn't read.
     pub(crate) fn watch(
-        &self,
-        caller: Caller,
-        request: v1::WatchRequest,
-    ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        self.watch_multiplexed(Backlog::new(&self.connection_of(&caller)), caller, request)
-    }
-
-    /// Opens a watch like [`Self::watch`], as one of several watches multiplexed onto a single client stream. Those
-    /// watches share `backlog`, which accounts for the responses that the client hasn't read yet.
-    pub(crate) fn watch_multiplexed(
         &self,
         backlog: Arc<Backlog>,
         caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        let opened = self.watches.open(backlog, caller, request);
+        let opened = self.state.watches.open(backlog, caller, request);
         opened.map_err(|error| self.shared.metrics.requests.record_refusal(Method::Watch, error))
     }
 
@@ -165,9 +154,9 @@ impl Gateway {
 
     fn forwarder(&self, call: &v1::op::Operation) -> &Forwarder {
         match Method::of_wire(Some(call)) {
-            Method::Page => &self.scans.pages,
-            Method::AwaitMessages => &self.long_polls,
-            _ => &self.calls,
+            Method::Page => &self.state.pages,
+            Method::AwaitMessages => &self.state.long_polls,
+            _ => &self.state.calls,
         }
     }
 

@@ -6,7 +6,6 @@
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind, Outcome, RETRY_IMMEDIATELY_MS},
     io::{Answer, Operation},
@@ -15,10 +14,10 @@ use kv_core::{
     shard_map::ShardRow,
     types::{NodeId, Position, RequestId, Time, UserId, VALUE_BYTES_MAX},
 };
-use kv_proto::{limits::DEADLINE_MAX, v1};
+use kv_proto::{limits::DEADLINE_MAX, methods::Method, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{reader::wait_for_revocation_with, relay::RemoteOperation, session_token};
+use super::{Gateway, reader::wait_for_revocation_with, relay::RemoteOperation, session_token};
 use crate::{
     access::{Admission, Caller},
     convert::{
@@ -26,17 +25,14 @@ use crate::{
         unexpected_answer,
     },
     net::admission::{ConnectionState, Demand, Permit, no_memory_for_value},
-    shared::Shared,
     support::clock,
 };
 
 /// Routes one call or scan page to a replica, retrying until a deadline.
 #[derive(Clone, Copy)]
 pub(super) struct Route<'a> {
-    pub(super) shared: &'a Arc<Shared>,
-    pub(super) forwarder: &'a Forwarder,
+    pub(super) gateway: &'a Gateway,
     pub(super) deadline: Time,
-    pub(super) is_local_only: bool,
     pub(super) user: UserId,
 }
 
@@ -67,34 +63,29 @@ impl Reply {
 
 impl<'a> Route<'a> {
     /// Creates a route whose deadline is `timeout` from now, capped at [`DEADLINE_MAX`].
-    pub(super) fn new(
-        shared: &'a Arc<Shared>,
-        forwarder: &'a Forwarder,
-        timeout: Duration,
-        is_local_only: bool,
-    ) -> Self {
+    pub(super) fn new(gateway: &'a Gateway, timeout: Duration) -> Self {
         let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
-        Self { shared, user: UserId::NOBODY, forwarder, deadline, is_local_only }
+        Self { gateway, deadline, user: UserId::NOBODY }
     }
 
     /// Authorizes, rate-limits and executes a unary call. On success, returns the result variant that corresponds to
-    /// the type of `call`. If `admits_value` is set, the call is a get that must wait for memory for its value.
+    /// the type of `call`.
     pub(super) async fn call(
         mut self,
         caller: &Caller,
         mut call: v1::op::Operation,
-        admits_value: bool,
     ) -> Result<v1::result::Result, Error> {
+        let shared = &self.gateway.shared;
         let key = position_of(&call)?;
         let initial_shards =
-            self.shared.identity.cluster().ok_or_else(|| self.shared.lifecycle.not_bootstrapped())?.record.shards;
+            shared.identity.cluster().ok_or_else(|| shared.lifecycle.not_bootstrapped())?.record.shards;
         let shard = session_token::initial_shard(key, initial_shards);
         session_token::take_shard(&mut call, shard, initial_shards)?;
 
         let mut operation = operation_from_wire(Some(call.clone()))?;
-        let revoked = wait_for_revocation_with(Outcome::Unknown, self.shared, caller);
+        let revoked = wait_for_revocation_with(Outcome::Unknown, shared, caller);
         let charge = {
-            let admission = Admission::new(&self.shared.security, caller);
+            let admission = Admission::new(&shared.security, caller);
             self.user = admission.user();
             admission.admit(&mut operation, UserId::NOBODY)?
         };
@@ -105,11 +96,12 @@ impl<'a> Route<'a> {
 
         let (call, operation) = (&call, &operation);
         let ask = |deadline| async move { Route { deadline, ..self }.ask(key, call, operation).await?.into_wire() };
-        let answered = get_within_budget(caller.connection().filter(|_| admits_value), self.deadline, ask);
+        let is_get = matches!(Method::of_wire(Some(call)), Method::Get | Method::GetTtl);
+        let connection = caller.connection().filter(|_| is_get && self.gateway.admits_values);
         let result = tokio::select! {
             biased;
             error = revoked => Err(error),
-            result = answered => result,
+            result = get_within_budget(connection, self.deadline, ask) => result,
         };
 
         if let Some(charge) = charge {
@@ -129,31 +121,33 @@ impl<'a> Route<'a> {
         call: &v1::op::Operation,
         operation: &Operation,
     ) -> Result<Reply, Error> {
+        let shared = &self.gateway.shared;
         let kind = kind_of(operation);
         let first = self.preferred_node(key, kind)?;
         let mut relay =
-            Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_local_only).with_leader_hint(first);
+            Relay::new(shared.identity.node(), self.deadline, kind, self.gateway.is_local_only).with_leader_hint(first);
         let mut call = Cow::Borrowed(call);
         let mut operation = Cow::Borrowed(operation);
 
         loop {
-            let map = self.shared.view.known_map().map_err(|error| relay.give_up(error))?;
+            let map = shared.view.known_map().map_err(|error| relay.give_up(error))?;
             let Some(row) = map.row_at(key) else {
                 return Err(relay.give_up(Error::not_applied(ErrorKind::StaleEpoch, "the map is changing")));
             };
 
             let (node, answer_micros_max) = relay.next(row, clock::now());
-            let tried = if node == self.shared.identity.node() {
+            let tried = if node == shared.identity.node() {
                 self.ask_local(row, operation.as_ref().clone()).await.map(Reply::Local)
             } else {
                 let wait_millis = if let Operation::AwaitMessages(wait) = &*operation { wait.millis } else { 0 };
                 let timeout = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
                 let shard = row.shard;
                 let user = self.user;
-                let call = call.as_ref().clone();
+                let (forwarder, call) = (self.gateway.forwarder(&call), call.as_ref().clone());
                 let fails_if_unresponsive = wait_millis == 0 && relay.aborts_on_silence();
                 let remote = RemoteOperation { to: node, shard, user, call, timeout, fails_if_unresponsive };
-                remote.send(row.epoch, self.shared, self.forwarder).await.map(Reply::Remote)
+                // Boxed, so that the future of every local call is a fraction of the size. It is copied several times.
+                Box::pin(remote.send(row.epoch, shared, forwarder)).await.map(Reply::Remote)
             };
             let error = match tried {
                 Ok(reply) => {
@@ -165,7 +159,7 @@ impl<'a> Route<'a> {
 
             let retry = relay.failed(node, &error, clock::now());
             if kind == OperationKind::ReadAnywhere && Remedy::of(error.kind()) == Remedy::AnotherNode {
-                self.shared.view.failed_reads.record(node, clock::now());
+                shared.view.failed_reads.record(node, clock::now());
             }
             match error.kind() {
                 _ if relay.is_unresponsive(node) => self.remember_leader(kind, row, node, false),
@@ -193,33 +187,34 @@ impl<'a> Route<'a> {
     /// can serve, picks a reachable replica instead, preferring those that haven't failed recently and then those in
     /// this node's zone.
     fn preferred_node(&self, key: Position, kind: OperationKind) -> Result<Option<NodeId>, Error> {
-        let map = self.shared.view.known_map()?;
+        let shared = &self.gateway.shared;
+        let map = shared.view.known_map()?;
         let Some(row) = map.row_at(key) else { return Ok(None) };
         if kind != OperationKind::ReadAnywhere {
-            return Ok(self.shared.view.leaders.leader_of(row.shard));
+            return Ok(shared.view.leaders.leader_of(row.shard));
         }
 
-        let own = self.shared.identity.node();
+        let own = shared.identity.node();
         if row.replica_on(own).is_some() {
             return Ok(None);
         }
 
         let now = clock::now();
         let rank = |node: &NodeId| {
-            let is_avoided = self.shared.view.failed_reads.is_avoided(*node, now);
+            let is_avoided = shared.view.failed_reads.is_avoided(*node, now);
             let is_near = map.map().share_zone(own, *node);
             // Spread reads over the replicas in this zone. Among those in other zones, pick the shard's first replica.
             (is_avoided, !is_near, if is_near { fastrand::u32(..) } else { 0 })
         };
         let replicas = row.replicas.iter().map(|place| place.node);
-        Ok(replicas.filter(|node| self.shared.peering.starts.is_connected(*node)).min_by_key(rank))
+        Ok(replicas.filter(|node| shared.peering.starts.is_connected(*node)).min_by_key(rank))
     }
 
     /// Updates the leader cache with whether `node` responded as the shard's leader. Does nothing if the local node has
     /// a replica of the shard, since that replica has better information about the leader.
     fn remember_leader(&self, kind: OperationKind, row: &ShardRow, node: NodeId, leads: bool) {
-        if kind != OperationKind::ReadAnywhere && row.replica_on(self.shared.identity.node()).is_none() {
-            self.shared.view.leaders.record_response(row.shard, node, leads);
+        if kind != OperationKind::ReadAnywhere && row.replica_on(self.gateway.shared.identity.node()).is_none() {
+            self.gateway.shared.view.leaders.record_response(row.shard, node, leads);
         }
     }
 
@@ -232,9 +227,9 @@ impl<'a> Route<'a> {
             operation,
         };
         #[cfg(feature = "traces")]
-        return super::traced::ask_local(self.shared, request).await;
+        return super::traced::ask_local(&self.gateway.shared, request).await;
         #[cfg(not(feature = "traces"))]
-        self.shared.inbox.call(request).await
+        self.gateway.shared.inbox.call(request).await
     }
 }
 
@@ -299,6 +294,17 @@ mod tests {
 
     use super::*;
     use crate::testing::TestCluster;
+
+    /// The future is moved several times for each call, so its size shows in the CPU time of every get and put.
+    #[test]
+    #[cfg(not(feature = "traces"))]
+    fn the_future_of_a_unary_call_is_small() {
+        fn size<F>(_: fn(&'static Gateway, &'static Caller, Duration, v1::op::Operation) -> F) -> usize {
+            size_of::<F>()
+        }
+        let bytes = size(Gateway::call);
+        assert!(bytes <= 3 * 1024, "{bytes} bytes");
+    }
 
     #[tokio::test]
     async fn a_timed_out_write_gets_its_error_from_the_node_not_the_transport() {

@@ -9,7 +9,6 @@ use futures_util::{
     future::select,
     stream::{self, BoxStream},
 };
-use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind},
     io::{Consistency, Operation},
@@ -27,7 +26,6 @@ use tokio::{
 use super::{
     Gateway,
     reader::{self, RangeReader, Source},
-    relay::forwarder,
     route::Route,
     snapshot::{Snapshot, SnapshotRoute},
 };
@@ -70,17 +68,8 @@ enum ScanSource {
     Snapshot(Arc<Snapshot>),
 }
 
-/// State shared by all scans of a gateway.
-pub(super) struct ScanDriver {
-    shared: Arc<Shared>,
-    /// Forwards scan page requests to other nodes. It has its own streams, so that large pages don't delay the
-    /// responses to ordinary calls.
-    pub(super) pages: Forwarder,
-}
-
 struct OpenScan {
-    scans: Arc<ScanDriver>,
-    is_local_only: bool,
+    gateway: Gateway,
     reader: RangeReader,
     /// The requested scan and its limit on entries, for starting over.
     request: (Scan, Option<u64>),
@@ -95,15 +84,9 @@ struct OpenScan {
     _snapshot_slot: Option<Permit>,
 }
 
-impl ScanDriver {
-    pub(super) fn new(shared: &Arc<Shared>) -> Arc<Self> {
-        Arc::new(Self { shared: Arc::clone(shared), pages: forwarder(shared) })
-    }
-
-    fn merger(&self, scan: &Scan, limit: Option<u64>) -> Result<ScanMerger, Error> {
-        let ahead_bytes = self.shared.clients.memory.bytes_max / READ_AHEAD_DIVISOR;
-        Ok(ScanMerger::new(scan.clone(), limit, self.shared.view.known_map()?.map()).with_prefetch_bytes(ahead_bytes))
-    }
+fn merger(shared: &Shared, scan: &Scan, limit: Option<u64>) -> Result<ScanMerger, Error> {
+    let ahead_bytes = shared.clients.memory.bytes_max / READ_AHEAD_DIVISOR;
+    Ok(ScanMerger::new(scan.clone(), limit, shared.view.known_map()?.map()).with_prefetch_bytes(ahead_bytes))
 }
 
 /// Admits and opens a scan, first opening or looking up its snapshot if it needs one.
@@ -116,7 +99,7 @@ pub(super) async fn open(
     let shared = &gateway.shared;
     let limit = request.limit;
     let (scan, consistency) = scan_from_wire(request)?;
-    let merge = gateway.scans.merger(&scan, limit)?;
+    let merge = merger(shared, &scan, limit)?;
     let connection = gateway.connection_of(&caller);
     let (reader, revoked, mut audit_line) =
         RangeReader::admit(shared, caller, Method::Scan.label(), scan.range.clone())?;
@@ -144,8 +127,7 @@ pub(super) async fn open(
     }
 
     let scan = OpenScan {
-        scans: Arc::clone(&gateway.scans),
-        is_local_only: gateway.is_local_only,
+        gateway: gateway.clone(),
         request: (scan, limit),
         merge,
         memory: ScanMemory::new(&connection),
@@ -192,7 +174,7 @@ impl Source for OpenScan {
     }
 
     async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
-        let scans = Arc::clone(&self.scans);
+        let shared = Arc::clone(&self.gateway.shared);
         while !self.merge.is_done() {
             self.progress.notify_one();
             tokio::select! {
@@ -201,7 +183,7 @@ impl Source for OpenScan {
                 () = self.reader.wait_for_byte_quota() => {}
             }
 
-            let counted = scans.shared.metrics.requests.call(Method::Scan);
+            let counted = shared.metrics.requests.call(Method::Scan);
             let entries = counted.finish(self.next_page().await)?;
             if !entries.is_empty() {
                 return Ok(Some(v1::ScanResponse { entries: found_to_wire(entries) }));
@@ -224,7 +206,7 @@ impl OpenScan {
         let entries = self.merge.next_page();
         if let Err(demand) = self.memory.finish_round(fetched_bytes, memory_bytes(&entries), self.merge.is_done()) {
             drop(entries);
-            self.merge = self.scans.merger(&self.request.0, self.request.1)?;
+            self.merge = merger(&self.gateway.shared, &self.request.0, self.request.1)?;
             self.memory.wait_to_restart(demand).await?;
             return Ok(Vec::new());
         }
@@ -236,8 +218,7 @@ impl OpenScan {
     /// their size in bytes.
     async fn fetch_pages(&mut self) -> Result<usize, Error> {
         let fetches = self.merge.requests().into_iter().map(|request| {
-            let scans = Arc::clone(&self.scans);
-            let page = fetch_page(scans, self.is_local_only, self.reader.user, request, self.state.clone());
+            let page = fetch_page(self.gateway.clone(), self.reader.user, request, self.state.clone());
             let mut charge = self.memory.page_charge();
             async move {
                 let page = page.await?;
@@ -286,20 +267,14 @@ async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> 
 }
 
 /// Fetches one page from one shard. Overload errors are retried until the page's deadline.
-async fn fetch_page(
-    scans: Arc<ScanDriver>,
-    is_here_only: bool,
-    user: UserId,
-    request: PageRequest,
-    state: ScanSource,
-) -> Result<Page, Error> {
+async fn fetch_page(gateway: Gateway, user: UserId, request: PageRequest, state: ScanSource) -> Result<Page, Error> {
     let consistency = match state {
         ScanSource::Current(consistency) => consistency,
         ScanSource::Snapshot(snapshot) => return Box::pin(snapshot.page(request)).await,
     };
 
     let deadline = Instant::now() + DEADLINE_DEFAULT;
-    let route = Route { user, ..Route::new(&scans.shared, &scans.pages, DEADLINE_DEFAULT, is_here_only) };
+    let route = Route { user, ..Route::new(&gateway, DEADLINE_DEFAULT) };
     let call = v1::op::Operation::Page(page_request_to_wire(&request, consistency));
     let operation = Operation::Page { request: Box::new(request.clone()), consistency };
     loop {

@@ -67,7 +67,7 @@ impl Gateway {
     /// Executes a publish that was built with the caller's [client](Self::client). Skips reading the topic's layout if
     /// it is cached.
     pub(crate) async fn publish(&self, caller: &Caller, publish: Publish) -> kv_client::Result<Published> {
-        self.layouts.publish(publish, |key| Admission::new(&self.shared.security, caller).may_read(key)).await
+        self.state.layouts.publish(publish, |key| Admission::new(&self.shared.security, caller).may_read(key)).await
     }
 
     /// Returns the cluster's feature level according to this node's shard map.
@@ -247,11 +247,7 @@ impl GatewayRelay {
         let answer = match call {
             // Bypass the metrics. Most long polls end by being dropped, which would count as a failure.
             Operation::AwaitMessages(_) => {
-                let wait = Route::new(&gateway.shared, &gateway.long_polls, time, gateway.is_local_only).call(
-                    &self.caller,
-                    call,
-                    false,
-                );
+                let wait = Route::new(gateway, time).call(&self.caller, call);
                 closing.run_until_cancelled(wait).await.unwrap_or_else(|| Err(stopping()))
             }
             // Stop a waiting claim at shutdown. A claim that already has its offsets still reads their messages.

@@ -118,7 +118,7 @@ impl WatchStream {
             ));
             return Err(self.gateway.shared().metrics.requests.record_refusal(Method::Watch, error));
         }
-        let watch = self.gateway.watch_multiplexed(Arc::clone(&self.backlog), self.caller.clone(), request)?;
+        let watch = self.gateway.watch(Arc::clone(&self.backlog), self.caller.clone(), request)?;
         let responses = watch.map(move |result| result.unwrap_or_else(|error| failure_to_wire(id, &error))).boxed();
         let (handle, registration) = AbortHandle::new_pair();
         self.watches.push(Abortable::new(responses, registration));

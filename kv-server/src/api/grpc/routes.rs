@@ -11,7 +11,7 @@ use std::{any::Any, collections::HashMap, future::ready, sync::Arc};
 
 use bytes::{Buf, Bytes};
 use futures_util::{
-    FutureExt, StreamExt, TryStreamExt,
+    FutureExt, StreamExt, TryFutureExt, TryStreamExt,
     future::BoxFuture,
     stream::{BoxStream, Stream},
 };
@@ -179,11 +179,9 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
     ) -> ErasedHandler<E> {
         let service = Arc::clone(&self.service);
         Arc::new(move |request| {
-            let service = Arc::clone(&service);
-            Box::pin(async move {
-                let request = request.map(|message| *message.0.downcast().expect("the route's codec makes this type"));
-                Ok(handler(service, request).await?.map(erase))
-            })
+            let request = request.map(|message| *message.0.downcast().expect("the route's codec makes this type"));
+            // An async block would store the request, and then copy the handler's large future once more.
+            handler(Arc::clone(&service), request).map_ok(move |response| response.map(erase)).boxed()
         })
     }
 }

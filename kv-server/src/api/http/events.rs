@@ -41,7 +41,9 @@ use super::{
     problem::Problem,
     query::{from_base64, quoted},
 };
-use crate::{access::Caller, api::gateway::charge, shared::Shared, support::stop::stopping};
+use crate::{
+    access::Caller, api::gateway::charge, net::replies::mailbox::Backlog, shared::Shared, support::stop::stopping,
+};
 
 /// Target size of a chunk of server-sent events, in bytes. Events are added to a chunk until it reaches this size.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -65,7 +67,8 @@ impl WatchFeed {
         request: v1::WatchRequest,
         wait: Duration,
     ) -> Result<(Self, v1::WatchResponse), Error> {
-        let mut feed = Self(call.gateway.watch(call.caller.clone(), request)?);
+        let backlog = Backlog::new(&call.gateway.connection_of(&call.caller));
+        let mut feed = Self(call.gateway.watch(backlog, call.caller.clone(), request)?);
         let late = |_| Error::not_applied(ErrorKind::Timeout, "a shard did not respond in time; try again");
         let started = timeout(wait, feed.next()).await.map_err(late)??;
         Ok((feed, started))
