@@ -107,12 +107,15 @@ impl Inbox {
     ///
     /// # Errors
     /// Returns the requests if the queue is full.
-    pub(crate) fn push_requests(&self, asked: Vec<(ReplyTo, Request)>) -> Result<(), Vec<(ReplyTo, Request)>> {
-        if asked.is_empty() {
+    pub(crate) fn push_requests<R>(&self, asked: R) -> Result<(), R>
+    where
+        R: AsRef<[(ReplyTo, Request)]> + IntoIterator<Item = (ReplyTo, Request)>,
+    {
+        if asked.as_ref().is_empty() {
             return Ok(());
         }
         let mut queue = lock(&self.queue);
-        if !queue.has_capacity_for_requests(asked.len()) {
+        if !queue.has_capacity_for_requests(asked.as_ref().len()) {
             return Err(asked);
         }
         let now = clock::now();
@@ -129,7 +132,7 @@ impl Inbox {
     /// Enqueues a request and waits for its result. Dropping the future does not cancel the request.
     pub(crate) async fn call(&self, request: Request) -> Result<Answer, Error> {
         let (answer, answered) = oneshot::channel();
-        if self.push_requests(vec![(ReplyTo::Call(answer), request)]).is_err() {
+        if self.push_requests([(ReplyTo::Call(answer), request)]).is_err() {
             return Err(self.overloaded());
         }
         answered
@@ -278,7 +281,7 @@ mod tests {
     fn requests_above_the_limit_are_returned_but_reports_are_not() {
         let inbox = Inbox::default();
         let Limits { requests_max, turn_inputs_max, .. } = Limits::default();
-        assert!(inbox.push_requests((0..requests_max).map(|_| request()).collect()).is_ok());
+        assert!(inbox.push_requests((0..requests_max).map(|_| request()).collect::<Vec<_>>()).is_ok());
         assert_eq!(inbox.push_requests(vec![request()]).unwrap_err().len(), 1);
         inbox.push(Event::Input(Input::Tick));
         let mut taken = Vec::new();

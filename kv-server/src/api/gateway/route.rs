@@ -146,7 +146,7 @@ impl<'a> Route<'a> {
                 let (forwarder, call) = (self.gateway.forwarder(&call), call.as_ref().clone());
                 let fails_if_unresponsive = wait_millis == 0 && relay.aborts_on_silence();
                 let remote = RemoteOperation { to: node, shard, user, call, timeout, fails_if_unresponsive };
-                // Boxed, so that the future of every local call is a fraction of the size. It is copied several times.
+                // Boxed, because otherwise this large future would inflate the future of every local call.
                 Box::pin(remote.send(row.epoch, shared, forwarder)).await.map(Reply::Remote)
             };
             let error = match tried {
@@ -218,7 +218,8 @@ impl<'a> Route<'a> {
         }
     }
 
-    async fn ask_local(&self, row: &ShardRow, operation: Operation) -> Result<Answer, Error> {
+    /// This is not an `async fn`, so that the returned future holds the operation only once.
+    fn ask_local(&self, row: &ShardRow, operation: Operation) -> impl Future<Output = Result<Answer, Error>> {
         let request = kv_core::io::Request {
             id: RequestId(0),
             shard: row.shard,
@@ -227,9 +228,9 @@ impl<'a> Route<'a> {
             operation,
         };
         #[cfg(feature = "traces")]
-        return super::traced::ask_local(&self.gateway.shared, request).await;
+        return super::traced::ask_local(&self.gateway.shared, request);
         #[cfg(not(feature = "traces"))]
-        self.gateway.shared.inbox.call(request).await
+        self.gateway.shared.inbox.call(request)
     }
 }
 

@@ -14,6 +14,7 @@
 //! attempt's error.
 
 use std::{
+    io::{Cursor, Write},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -209,8 +210,9 @@ fn shorten_deadline(headers: &mut HeaderMap) -> Option<Duration> {
     let early = (theirs / 10).min(ANSWER_MARGIN);
     let own = theirs.saturating_sub(2 * early).min(DEADLINE_MAX);
     // The `grpc-timeout` format allows at most 8 digits.
-    let value = HeaderValue::from_str(&format!("{}u", own.as_micros())).ok()?;
-    headers.insert(TIMEOUT, value);
+    let mut text = Cursor::new([0; 9]);
+    write!(text, "{}u", own.as_micros() as u32).ok()?;
+    headers.insert(TIMEOUT, HeaderValue::from_bytes(&text.get_ref()[..text.position() as usize]).ok()?);
     Some(theirs.saturating_sub(early))
 }
 

@@ -28,7 +28,8 @@ pub(crate) struct OpenCall {
 impl ConnectionState {
     /// Registers a new open call whose headers take `header_bytes`, and charges its memory to the connection.
     pub(crate) fn call(self: &Arc<Self>, header_bytes: usize) -> OpenCall {
-        self.activity.calls_begun.fetch_add(1, Ordering::Relaxed);
+        self.activity.has_called.store(true, Ordering::Relaxed);
+        self.activity.open_calls.fetch_add(1, Ordering::Relaxed);
         OpenCall {
             memory: self.charge(Resource::CallBytes, CALL_BYTES + header_bytes),
             unsent: Resource::UnsentReplies,
@@ -83,7 +84,7 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let connection = self.connection();
         connection.activity.last_call.store(connection.port.now(), Ordering::Relaxed);
-        connection.activity.calls_finished.fetch_add(1, Ordering::Relaxed);
+        connection.activity.open_calls.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -4,15 +4,17 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
 };
 
 use futures_util::task::AtomicWaker;
-use tokio::{sync::OwnedSemaphorePermit, time::Instant};
-use tokio_util::sync::CancellationToken;
+use tokio::{
+    sync::{OwnedSemaphorePermit, SetOnce},
+    time::Instant,
+};
 
 use super::{
     PortMemory, Resource, WeakList,
@@ -39,7 +41,8 @@ pub(crate) struct ConnectionState {
     speaks_http2: AtomicBool,
     /// The permits that this connection holds against the port's limits on connections.
     permits: Mutex<Vec<OwnedSemaphorePermit>>,
-    closing: CancellationToken,
+    /// Every open call polls this. A `CancellationToken` would take a lock for each check.
+    closing: SetOnce<()>,
     is_aborted: AtomicBool,
     waker: AtomicWaker,
 }
@@ -47,8 +50,8 @@ pub(crate) struct ConnectionState {
 /// What a connection has done so far, and when it last did so.
 #[derive(Default)]
 pub(super) struct Activity {
-    pub(super) calls_begun: AtomicU64,
-    pub(super) calls_finished: AtomicU64,
+    pub(super) has_called: AtomicBool,
+    pub(super) open_calls: AtomicUsize,
     /// When the last call finished, or else when the connection was opened.
     pub(super) last_call: AtomicU64,
     /// When the client last accepted response bytes, or when it was last given some while it had none to read.
@@ -72,7 +75,7 @@ impl ConnectionState {
             queues: WeakList::new(),
             speaks_http2: AtomicBool::new(false),
             permits: Mutex::default(),
-            closing: CancellationToken::new(),
+            closing: SetOnce::new(),
             is_aborted: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         });
@@ -92,17 +95,12 @@ impl ConnectionState {
 
     /// Returns whether any call was ever made on this connection.
     pub(crate) fn has_called(&self) -> bool {
-        self.activity.calls_begun.load(Ordering::Relaxed) > 0
-    }
-
-    pub(super) fn open_calls(&self) -> usize {
-        let finished = self.activity.calls_finished.load(Ordering::Relaxed);
-        self.activity.calls_begun.load(Ordering::Relaxed).saturating_sub(finished) as usize
+        self.activity.has_called.load(Ordering::Relaxed)
     }
 
     /// Returns whether the connection has neither open calls nor unsent responses.
     pub(crate) fn is_idle(&self) -> bool {
-        self.open_calls() == 0 && self.unsent_bytes() == 0
+        self.held(Resource::CallBytes) == 0 && self.unsent_bytes() == 0
     }
 
     /// Returns when the connection last finished a call or sent a response, or else when it was opened.
@@ -173,17 +171,17 @@ impl ConnectionState {
 
     /// Starts a graceful shutdown of the connection. It accepts no new calls, and open calls get some time to finish.
     pub(crate) fn close(&self) {
-        self.closing.cancel();
+        let _already_closing = self.closing.set(());
     }
 
     /// Waits until a graceful shutdown of the connection starts.
     pub(crate) async fn until_closing(&self) {
-        self.closing.cancelled().await;
+        self.closing.wait().await;
     }
 
     /// Returns whether the connection is shutting down or was aborted.
     pub(crate) fn is_closing(&self) -> bool {
-        self.is_aborted() || self.closing.is_cancelled()
+        self.is_aborted() || self.closing.initialized()
     }
 
     /// Returns `Ready` if the connection was aborted, and otherwise registers the task to be woken when it is.

@@ -168,7 +168,8 @@ impl ConnectionState {
     /// already has its guaranteed number of such calls.
     pub(crate) fn rejects_call(&self, is_streaming: bool) -> bool {
         let streams = self.ledger.sum(STREAMS) + self.ledger.get(WaitingStreams);
-        let open = if is_streaming { streams } else { self.open_calls().saturating_sub(streams) };
+        let calls = self.activity.open_calls.load(Ordering::Relaxed);
+        let open = if is_streaming { streams } else { calls.saturating_sub(streams) };
         open >= CALLS_MIN && self.rejects_waiting_request(0)
     }
 
