@@ -216,6 +216,6 @@ impl Slot {
     /// Wraps a response body so that, until the body is fully written, the request counts as in flight and the unsent
     /// bytes count towards the memory limit.
     pub(super) fn send(self, body: Body) -> Body {
-        ResponseBody::of_http(body, self.call)
+        Body::new(ResponseBody { body: tonic::body::Body::new(body), call: Some(self.call), monitor: None })
     }
 }

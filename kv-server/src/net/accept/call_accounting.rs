@@ -352,17 +352,10 @@ impl Body for RequestBody {
 /// A response body that charges each chunk to the connection's memory usage when the chunk is passed to the HTTP
 /// library. The HTTP port uses it too.
 pub(crate) struct ResponseBody {
-    body: TonicBody,
+    pub(crate) body: TonicBody,
     /// Keeps the call open until the response body is dropped. `None` for a rejected call, which was never opened.
-    call: Option<Arc<OpenCall>>,
-    monitor: Option<CallMonitor>,
-}
-
-impl ResponseBody {
-    /// Wraps the response body of an HTTP request, which stays open until the body is dropped.
-    pub(crate) fn of_http(body: axum::body::Body, call: Arc<OpenCall>) -> axum::body::Body {
-        axum::body::Body::new(Self { body: TonicBody::new(body), call: Some(call), monitor: None })
-    }
+    pub(crate) call: Option<Arc<OpenCall>>,
+    pub(crate) monitor: Option<CallMonitor>,
 }
 
 impl Body for ResponseBody {

@@ -153,7 +153,7 @@ impl Permit {
         } else if resource != CallBytes {
             let helps_others = before - amount >= SMALL_VALUE_BYTES || resource == TopicReaders;
             if connection.ledger.has_waiters() || (helps_others && port.ledger.has_waiters()) {
-                port.waiters.wake();
+                port.waiters.released.notify_one();
             }
         }
     }

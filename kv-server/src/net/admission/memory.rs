@@ -151,15 +151,12 @@ impl PortMemory {
             let closed = if stream.is_some() { "stream" } else { "connection" };
             tracing::warn!(from = ?connection.address, bytes, closed, unsaid, "a client is not reading its responses");
         }
-        match stream {
-            Some(queue) => {
-                queue.close_unread();
-                self.closed.streams.inc();
-            }
-            None => {
-                connection.abort();
-                self.closed.connections.inc();
-            }
+        if let Some(queue) = stream {
+            queue.close_unread();
+            self.closed.streams.inc();
+        } else {
+            connection.abort();
+            self.closed.connections.inc();
         }
     }
 }

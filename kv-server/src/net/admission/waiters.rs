@@ -30,7 +30,8 @@ const WAITING_STREAMS_MAX: usize = 4_096;
 #[derive(Default)]
 pub(super) struct Waiters {
     queues: Mutex<Queues>,
-    released: Notify,
+    /// Makes the port check its waiting demands again.
+    pub(super) released: Notify,
 }
 
 /// A connection's address in memory, and a kind of demand.
@@ -56,11 +57,6 @@ impl Waiters {
     /// Checks whether `connection` has earlier demands of the same kind, which `demand` must not overtake.
     pub(super) fn has_queue(&self, connection: &Arc<ConnectionState>, demand: Demand) -> bool {
         connection.ledger.has_waiters() && lock(&self.queues).by_key.contains_key(&key_of(connection, demand))
-    }
-
-    /// Makes the port check its waiting demands again.
-    pub(super) fn wake(&self) {
-        self.released.notify_one();
     }
 }
 

@@ -64,12 +64,10 @@ impl StartLimiter {
 
     fn queue(&self, only: Option<ShardId>) -> Arc<Semaphore> {
         let mut queues = lock(&self.0);
-        let open = || Arc::new(Semaphore::new(SHARDS_MAX));
-        let queue = queues.entry(only).or_insert_with(open);
-        if queue.is_closed() {
-            *queue = open();
+        if queues.get(&only).is_none_or(|queue| queue.is_closed()) {
+            queues.insert(only, Arc::new(Semaphore::new(SHARDS_MAX)));
         }
-        Arc::clone(queue)
+        Arc::clone(&queues[&only])
     }
 }
 
