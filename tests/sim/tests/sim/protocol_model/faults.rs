@@ -5,7 +5,10 @@ use super::{
     Model,
     judge::Violation,
     scenario::Scenario,
-    tests::{CROSSING, FOREIGN_SHARD_SPLITS, ONE_NUMBER, ONE_PRIMARY, OWN_KEY_MOVES, PRIMARY_KEY_MOVES, READ_ONLY},
+    tests::{
+        CROSSING, FOREIGN_SHARD_SPLITS, ONE_NUMBER, ONE_PRIMARY, OWN_KEY_MOVES, PRIMARY_KEY_MOVES, READ_ONLY,
+        READERS_AND_WRITER, SHARED_KEY_MOVES, WRITE_SKEW,
+    },
 };
 
 /// Declares each fault together with the scenario that exposes it and the violation that it causes.
@@ -34,6 +37,20 @@ faults! {
     LockHasNoDigest in ONE_NUMBER => WrongValue,
     /// Injected bug: a lock for a delete is treated as if it wrote nothing, because a delete has no new value.
     DeleteIsNoAction in ONE_PRIMARY => WrongValue,
+
+    // Shared read locks.
+    /// Injected bug: a Prepare that writes a key is granted although other transactions hold read locks on the key.
+    PrepareWritesBesideReaders in READERS_AND_WRITER => FalseCompare,
+    /// Injected bug: a Prepare that only reads a key is granted although the key has a write lock.
+    ReaderJoinsWriter in READERS_AND_WRITER => FalseCompare,
+    /// Injected bug: the Decide step ignores read locks even on the keys that it writes.
+    DecideIgnoresReaders in WRITE_SKEW => FalseCompare,
+    /// Injected bug: the Finish step of one reader releases the locks of all readers of the key.
+    FinishFreesAllHolders in SHARED_KEY_MOVES => FalseCompare,
+    /// Injected bug: a single-key write waits only for the first reader that locked the key.
+    WritePassesSecondHolder in SHARED_KEY_MOVES => FalseCompare,
+    /// Injected bug: a split moves only one of a key's read locks to the new shard.
+    SplitLosesHolder in SHARED_KEY_MOVES => FalseCompare,
 
     // Coordinators.
     /// Injected bug: a transaction coordinator gives up and releases its locks, without waiting for the primary shard's

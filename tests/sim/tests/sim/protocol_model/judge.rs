@@ -72,8 +72,8 @@ impl Model {
     /// write that value.
     fn judge_values(&self, state: &State) -> CheckResult {
         for (at, key) in state.keys.iter().enumerate() {
-            let committer = key.holder().filter(|_| key.lock(key.newest).is_listed);
-            let pending = committer.and_then(|txn| self.scenario.transactions[txn].uses[at].action);
+            let committed = key.held().map(|revision| key.lock(revision)).find(|lock| lock.is_listed);
+            let pending = committed.and_then(|lock| self.scenario.transactions[lock.owner()].uses[at].action);
             ensure(pending.unwrap_or(key.value) == key.truth, Violation::WrongValue)?;
         }
         Ok(())
@@ -88,8 +88,10 @@ impl Model {
     fn judge_recovery(&self, state: &State) -> CheckResult {
         let mut end = *state;
         for key in 0..KEYS {
-            self.recover_lock(&mut state.clone(), key)?;
-            self.recover_lock(&mut end, key)?;
+            for revision in state.keys[key].held() {
+                self.recover_lock(&mut state.clone(), LockName { key, revision })?;
+                self.recover_lock(&mut end, LockName { key, revision })?;
+            }
             if !self.has(Fault::RecoverySkipsLists) {
                 (1..=end.keys[key].newest).for_each(|revision| self.forget(&mut end, LockName { key, revision }));
             }
@@ -98,11 +100,11 @@ impl Model {
         self.judge_values(&end)
     }
 
-    /// Runs transaction recovery for the lock on `key`, if there is one. Checks that a single round releases the lock:
-    /// a `Resolve` request to get the primary shard's decision, and a `Finish` request to apply it.
-    fn recover_lock(&self, state: &mut State, key: usize) -> CheckResult {
-        let Some(txn) = state.keys[key].holder() else { return Ok(()) };
-        let name = LockName { key, revision: state.keys[key].newest };
+    /// Runs transaction recovery for one lock. Checks that a single round releases the lock: a `Resolve` request to
+    /// get the primary shard's decision, and a `Finish` request to apply it.
+    fn recover_lock(&self, state: &mut State, name: LockName) -> CheckResult {
+        let key = name.key;
+        let txn = state.keys[key].lock(name.revision).owner();
         // Finish messages from the crashed coordinators are lost.
         let lock = state.keys[key].lock_mut(name.revision);
         lock.may_commit = false;
@@ -112,7 +114,7 @@ impl Model {
         if lock.may_commit || lock.may_drop {
             self.finish(state, name, if lock.may_commit { Verdict::Commit } else { Verdict::Drop });
         }
-        ensure(!state.keys[key].is_locked, Violation::LockStays)
+        ensure(!state.keys[key].holds(name.revision), Violation::LockStays)
     }
 }
 

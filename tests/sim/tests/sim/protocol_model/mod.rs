@@ -7,7 +7,9 @@
 //! A transaction's *primary shard* is the shard that owns its primary key. The shards that own its other keys are
 //! *foreign*.
 //!
-//! 1. A *coordinator* sends **Prepare** to each foreign shard. The shard *locks* and reads each key.
+//! 1. A *coordinator* sends **Prepare** to each foreign shard. The shard *locks* and reads each key. A
+//!    transaction can write a key only if nobody else holds it, and can read a key unless it has a write lock. The same
+//!    rule applies to the keys in the primary shard, which take no locks.
 //! 2. The coordinator sends **Decide** to the primary shard, with the locks and the values read. This log entry is the
 //!    commit point. The primary shard updates its own keys, records the outcome in the client's session, and adds the
 //!    write locks to its *commit list*.
@@ -35,7 +37,8 @@
 //!
 //! # What is not modelled
 //!
-//! Raft, time, size limits, scans, watches, the order of revisions, and liveness under contention.
+//! Raft, time, size limits, scans, watches, the order of revisions, and liveness under contention. Below level 6 readers
+//! conflict too, which only adds aborts, and the model may abort any transaction at any time.
 //!
 //! # Running it
 //!

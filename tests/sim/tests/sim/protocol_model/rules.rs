@@ -8,7 +8,7 @@ use super::{
     Fault, Model,
     judge::{self, CheckResult},
     scenario::{A, ABSENT, B, C, KEYS, Map, Value},
-    state::{ModelLock, Outcome, Reads, State, Verdict, WaitingRead},
+    state::{Key, ModelLock, Outcome, Reads, Revision, State, Verdict, WaitingRead},
     steps::{LockName, NamedLocks, Step, names},
 };
 
@@ -37,14 +37,16 @@ impl Model {
         let uses = &self.scenario.transactions[txn].uses;
         for at in 0..KEYS {
             let key = &state.keys[at];
+            let is_writer = uses[at].action.is_some() && !self.has(Fault::PrepareWritesBesideReaders);
+            let is_busy = self.is_busy(key, at, is_writer) && (is_writer || !self.has(Fault::ReaderJoinsWriter));
             if !keys[at] {
                 continue;
             } else if self.map(state)[at] != shard {
                 return;
-            } else if key.holder().is_some_and(|holder| self.is_same_identity(txn, holder)) {
+            } else if key.held().any(|revision| self.is_same_identity(txn, key.lock(revision).owner())) {
                 // On a duplicate Prepare, the key keeps its lock and the response is the same.
                 keys[at] = false;
-            } else if key.is_locked || !uses[at].accepts(key.value) {
+            } else if is_busy || !uses[at].accepts(key.value) {
                 state.fates[txn].reported_aborted |= self.has(Fault::CoordinatorReportsAbort);
                 return;
             } else if key.newest == self.scenario.locks_per_key {
@@ -54,10 +56,10 @@ impl Model {
 
         for at in (0..KEYS).filter(|&at| keys[at]) {
             let key = &mut state.keys[at];
-            key.is_locked = true;
             key.newest += 1;
             *key.lock_mut(key.newest) = ModelLock {
                 transaction: txn as u8,
+                is_held: true,
                 read: uses[at].read(key.value),
                 may_drop: self.has(Fault::CoordinatorDropsLocks),
                 ..ModelLock::default()
@@ -89,7 +91,9 @@ impl Model {
                 return Ok(());
             }
             let is_moved = has_moved_key && !self.has(Fault::DecideSkipsMovedKey);
-            let is_busy = own_keys().any(|key| state.keys[key].is_locked) && !self.has(Fault::DecideIgnoresLocks);
+            let writes = |key: usize| transaction.uses[key].action.is_some() && !self.has(Fault::DecideIgnoresReaders);
+            let is_busy = own_keys().any(|key| self.is_busy(&state.keys[key], key, writes(key)))
+                && !self.has(Fault::DecideIgnoresLocks);
             let is_conflict = own_keys().any(|key| !transaction.uses[key].accepts(state.keys[key].value));
             outcome = if is_moved || is_busy || is_conflict {
                 Outcome::Aborted
@@ -175,8 +179,12 @@ impl Model {
     pub(super) fn finish(&self, state: &mut State, name: LockName, verdict: Verdict) {
         let key = &mut state.keys[name.key];
         let txn = key.lock(name.revision).owner();
-        if key.holds(name.revision) || (self.has(Fault::FinishIgnoresRevision) && key.holder() == Some(txn)) {
-            key.is_locked = false;
+        let is_named = |revision: &Revision| *revision == name.revision || self.has(Fault::FinishIgnoresRevision);
+        if let Some(revision) = key.held_by(txn).filter(is_named) {
+            key.lock_mut(revision).is_held = false;
+            if self.has(Fault::FinishFreesAllHolders) {
+                key.locks.iter_mut().for_each(|lock| lock.is_held = false);
+            }
             if verdict == Verdict::Commit {
                 key.value = self.action(txn, name.key).unwrap_or(key.value);
             }
@@ -200,16 +208,17 @@ impl Model {
         if self.has(Fault::ListNamesShards) {
             let first = &self.scenario.maps[0];
             let now = self.map(state);
-            if (0..KEYS).all(|key| now[key] != now[name.key] || state.keys[key].holder() != Some(txn)) {
+            if (0..KEYS).all(|key| now[key] != now[name.key] || state.keys[key].held_by(txn).is_none()) {
                 unlist(state, |key, owner| owner == txn && first[key] == first[name.key]);
             }
         }
     }
 
     /// Applies a single-key write or an expiry. If the key is locked, the write has no effect and is retried later.
-    fn write(&self, state: &mut State, index: usize, key: usize, value: Value) {
-        let key = &mut state.keys[key];
-        let is_applied = !key.is_locked || self.has(Fault::WriteIgnoresLock);
+    fn write(&self, state: &mut State, index: usize, at: usize, value: Value) {
+        let key = &mut state.keys[at];
+        let is_busy = if self.has(Fault::WritePassesSecondHolder) { key.holds(1) } else { self.is_busy(key, at, true) };
+        let is_applied = !is_busy || self.has(Fault::WriteIgnoresLock);
         if is_applied {
             key.value = value;
         }
@@ -224,9 +233,8 @@ impl Model {
     fn begin_read(&self, state: &mut State, at: usize) -> CheckResult {
         let key = &state.keys[at];
         let value_was_true = key.value == key.truth;
-        let must_wait = key.holder().is_some_and(|holder| self.action(holder, at).is_some());
-        if must_wait && !self.has(Fault::ReadDoesNotWait) {
-            state.read = Some(WaitingRead { key: at as u8, revision: key.newest, value_was_true });
+        if let Some(revision) = self.write_lock(key, at).filter(|_| !self.has(Fault::ReadDoesNotWait)) {
+            state.read = Some(WaitingRead { key: at as u8, revision, value_was_true });
             return Ok(());
         }
         judge::judge_read(value_was_true)
@@ -264,9 +272,28 @@ impl Model {
         for key in 0..KEYS {
             state.sessions[new[key]] = state.sessions[old[key]];
         }
+        if self.has(Fault::SplitLosesHolder) {
+            for at in (0..KEYS).filter(|&at| old[at] != new[at]) {
+                let key = &mut state.keys[at];
+                key.held().skip(1).for_each(|revision| key.lock_mut(revision).is_held = false);
+            }
+        }
         if self.has(Fault::ListStaysBehind) {
             unlist(state, |_, owner| old[self.primary_key(owner)] != new[self.primary_key(owner)]);
         }
+    }
+
+    /// Returns whether the locks on `key`, whose index is `at`, keep a request from using it. Any lock stops a writer,
+    /// but only a write lock stops a reader.
+    fn is_busy(&self, key: &Key, at: usize, is_writer: bool) -> bool {
+        if is_writer { key.held().next().is_some() } else { self.write_lock(key, at).is_some() }
+    }
+
+    /// Returns the revision of the lock that holds a pending change of `key`, whose index is `at`. Deleting an absent
+    /// key changes nothing, so such a lock is a read lock.
+    fn write_lock(&self, key: &Key, at: usize) -> Option<Revision> {
+        let changes = |value: Value| value != ABSENT || key.value != ABSENT;
+        key.held().find(|revision| self.action(key.lock(*revision).owner(), at).is_some_and(changes))
     }
 
     /// Returns whether a lock held by transaction `other` is treated as belonging to transaction `txn`.

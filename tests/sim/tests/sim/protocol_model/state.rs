@@ -44,7 +44,6 @@ pub(super) struct Key {
     /// The value that the key would have in a reference store in which every transaction is atomic. Used only by the
     /// checker.
     pub(super) truth: Value,
-    pub(super) is_locked: bool,
     /// The revision of the key's most recent lock, or 0 if the key was never locked.
     pub(super) newest: Revision,
     /// All locks that the key ever had. Released locks are kept because delayed messages can still refer to them.
@@ -60,14 +59,19 @@ impl Key {
         &mut self.locks[usize::from(revision) - 1]
     }
 
-    /// Returns whether the key is currently locked by the lock with this revision.
+    /// Returns whether the lock with this revision is currently held.
     pub(super) fn holds(&self, revision: Revision) -> bool {
-        self.is_locked && self.newest == revision
+        self.lock(revision).is_held
     }
 
-    /// Returns the index of the transaction that currently holds a lock on the key, if any.
-    pub(super) fn holder(&self) -> Option<usize> {
-        self.is_locked.then(|| self.lock(self.newest).owner())
+    /// Iterates over the revisions of the locks that are currently held, oldest first.
+    pub(super) fn held(self) -> impl Iterator<Item = Revision> {
+        (1..=self.newest).filter(move |revision| self.holds(*revision))
+    }
+
+    /// Returns the revision of the lock that transaction `txn` currently holds on the key, if any.
+    pub(super) fn held_by(self, txn: usize) -> Option<Revision> {
+        self.held().find(|revision| self.lock(*revision).owner() == txn)
     }
 }
 
@@ -77,6 +81,7 @@ pub(super) struct ModelLock {
     /// which consists of the primary key's hash ring position, the session, the sequence number and a digest of the
     /// request.
     pub(super) transaction: u8,
+    pub(super) is_held: bool,
     /// The value that the Prepare read when it took the lock, if the transaction reads the key.
     pub(super) read: Option<Value>,
     /// Whether the transaction's primary shard lists this lock as committed. In a split, that list moves with the
@@ -146,9 +151,10 @@ impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, key) in KEY_NAMES.iter().zip(&self.keys) {
             write!(f, " {name}={}", key.value)?;
-            if let Some(holder) = key.holder() {
-                let listed = if key.lock(key.newest).is_listed { ", listed" } else { "" };
-                write!(f, " (lock {name}{} of T{holder}{listed})", key.newest)?;
+            for revision in key.held() {
+                let lock = key.lock(revision);
+                let listed = if lock.is_listed { ", listed" } else { "" };
+                write!(f, " (lock {name}{revision} of T{}{listed})", lock.owner())?;
             }
         }
         Ok(())

@@ -91,6 +91,43 @@ const ONE_NUMBER_TWO_PRIMARIES: Scenario = Scenario {
     locks_per_key: 3,
 };
 
+/// A scenario in which two transactions share a read lock on `c`, which a split moves to a new shard, and a client
+/// writes.
+pub(super) const SHARED_KEY_MOVES: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [put(2), UNUSED, require(INITIAL)]),
+        transaction(1, [UNUSED, put(3), require(INITIAL)]),
+    ],
+    maps: &[[0, 0, 1], [0, 0, 2]],
+    writes: &[(C, 4)],
+    locks_per_key: 3,
+};
+
+/// A scenario in which two transactions read `c` and a third deletes it. The second reader's primary shard owns `c`
+/// until a split, so that reader locks the key only afterwards. A client may delete the key first.
+pub(super) const READERS_AND_WRITER: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [put(2), UNUSED, require(INITIAL)]),
+        transaction(1, [UNUSED, put(3), READ]),
+        transaction(2, [put(4), UNUSED, DELETE]),
+    ],
+    maps: &[[0, 1, 1], [0, 1, 2]],
+    writes: &[(C, ABSENT)],
+    locks_per_key: 3,
+};
+
+/// A scenario in which both transactions require the initial values of `a` and `b`, and each writes one of them. Both
+/// also share a read lock on `c`. At most one may commit, or the result would be write skew.
+pub(super) const WRITE_SKEW: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [require(INITIAL).and_put(2), require(INITIAL), READ]),
+        transaction(1, [require(INITIAL), require(INITIAL).and_put(3), READ]),
+    ],
+    maps: &[[0, 1, 2]],
+    writes: &[],
+    locks_per_key: 2,
+};
+
 /// Checks all reachable states of the scenario, and returns how many there are. The tests of small scenarios assert
 /// this count, so that the explored state space can't shrink unnoticed.
 #[track_caller]
@@ -109,7 +146,7 @@ fn walk(scenario: Scenario) -> usize {
 #[test]
 #[ignore = "slow"]
 fn two_transactions_share_a_primary() {
-    assert_eq!(walk(ONE_PRIMARY), 105_556);
+    assert_eq!(walk(ONE_PRIMARY), 99_226);
 }
 
 #[test]
@@ -126,13 +163,13 @@ fn a_split_moves_the_primary_key() {
 #[test]
 #[ignore = "slow"]
 fn a_split_moves_another_key_of_the_primary() {
-    assert_eq!(walk(OWN_KEY_MOVES), 192_985);
+    assert_eq!(walk(OWN_KEY_MOVES), 180_385);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_foreign_shard_splits() {
-    assert_eq!(walk(FOREIGN_SHARD_SPLITS), 56_780);
+    assert_eq!(walk(FOREIGN_SHARD_SPLITS), 54_140);
 }
 
 #[test]
@@ -150,6 +187,22 @@ fn two_requests_have_one_number() {
 #[test]
 fn two_requests_have_one_number_and_their_primary_splits() {
     assert_eq!(walk(ONE_NUMBER_TWO_PRIMARIES), 25_414);
+}
+
+#[test]
+fn a_split_moves_a_key_that_two_readers_hold() {
+    assert_eq!(walk(SHARED_KEY_MOVES), 4_712);
+}
+
+#[test]
+#[ignore = "slow"]
+fn two_readers_meet_a_writer_and_a_split() {
+    assert_eq!(walk(READERS_AND_WRITER), 172_792);
+}
+
+#[test]
+fn shared_locks_allow_no_write_skew() {
+    assert_eq!(walk(WRITE_SKEW), 18_107);
 }
 
 mod large {
