@@ -4,8 +4,8 @@
 # Formatting, lints and docs, without writing anything.
 check:
     cargo fmt --all -- --check
-    cargo clippy --locked --workspace --all-targets --features kv-bench/peers,kv-bench/micro -- -D warnings
-    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --features kv-bench/peers,kv-bench/micro
+    cargo clippy --locked --workspace --all-targets --features kv-bench/peers,kv-bench/micro,kv-bench/scale -- -D warnings
+    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --features kv-bench/peers,kv-bench/micro,kv-bench/scale
 
 # The same, fixing what can be fixed.
 fix:
@@ -53,7 +53,7 @@ sim-long:
 sim-century:
     cargo run --profile sim -p kv-sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
-# Compares kv with etcd, NATS and Valkey (25 minutes with `--rounds 3`), and rewrites docs/benchmarks.md. `--render` only rewrites.
+# Compares kv with etcd, NATS and Valkey (30 minutes with `--rounds 3`), and rewrites docs/benchmarks.md. `--render` only rewrites.
 [positional-arguments]
 benchmarks *args:
     tests/bench/scripts/benchmarks "$@"
@@ -128,7 +128,7 @@ micro *args:
 
 # The planner and the maps with 1,024 members and 16,384 shards, without data: a join, the bytes of its changes, the time of routing.
 scale *args:
-    cargo run --release -p kv-bench --bin scale -- {{args}}
+    cargo run --release -p kv-bench --features scale --bin scale -- {{args}}
 
 # Ten times the load that a cluster can bear.
 overload:
