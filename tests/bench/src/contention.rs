@@ -1,4 +1,4 @@
-//! The read-modify-write transaction workloads, and the levels of concurrency at which they run.
+//! The transaction workloads, and the levels of concurrency at which they run.
 
 use std::{fmt, str::FromStr};
 
@@ -11,6 +11,12 @@ pub const SYSTEMS: [Kind; 3] = [Kind::Kv, Kind::KvBaseline, Kind::Etcd];
 pub const FAILED_PERCENT: &str = "failed %";
 /// Metric name for the number of attempts (runs of the transaction's closure) per commit.
 pub const ATTEMPTS: &str = "attempts/commit";
+/// Metric name for the number of calls that exceeded their deadline.
+pub const TIMEOUTS: &str = "timeouts";
+/// Metric name for the longest time that a put of the shared key took, in milliseconds.
+pub const LONGEST_PUT: &str = "writer's longest put ms";
+/// Metric name for the longest time that a two-key transaction took to write the shared key, in milliseconds.
+pub const LONGEST_TRANSACTION: &str = "writer's longest transaction ms";
 
 /// What each call of a transaction workload does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +33,35 @@ pub enum Operation {
         /// Number of accounts to choose from.
         accounts: u64,
     },
+    /// Takes one item from the stock and writes a new order key, without a read. The server checks the stock.
+    BoundedSale,
+    /// Writes a new key, on the condition that another key is unchanged.
+    Guarded {
+        /// How the call depends on the other key.
+        guard: Guard,
+        /// Who else uses the other key.
+        sharing: Sharing,
+    },
+}
+
+/// How a call depends on a key that it doesn't write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Guard {
+    /// The call reads the key, as a file system reads the parent directory of a new file.
+    Read,
+    /// The key is a lock, and the call is fenced by it.
+    Fence,
+}
+
+/// Who uses the key that guards a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sharing {
+    /// Each caller has its own key.
+    Own,
+    /// All callers use the same key.
+    Shared,
+    /// All callers use the same key, and another client overwrites it occasionally.
+    Rewritten,
 }
 
 /// A named transaction workload.
@@ -51,20 +86,58 @@ const SOME_ACCOUNTS: Load =
 pub(crate) const MANY_ACCOUNTS: Load =
     Load { name: "transfer-100000", label: "100,000 accounts", operation: Operation::Transfer { accounts: 100_000 } };
 
-/// All transaction workloads, in the order in which they run.
-pub const LOADS: [Load; 6] = [UPDATE, TAGGED_SALE, SALE, FEW_ACCOUNTS, SOME_ACCOUNTS, MANY_ACCOUNTS];
+pub(crate) const BOUNDED_SALE: Load =
+    Load { name: "sale-bounded", label: "flash sale, checked by the server", operation: Operation::BoundedSale };
+
+const OWN_READ: Load = guarded("read-own", "each reads its own key", Guard::Read, Sharing::Own);
+const SHARED_READ: Load = guarded("read-shared", "all read one key", Guard::Read, Sharing::Shared);
+const REWRITTEN_READ: Load =
+    guarded("read-rewritten", "all read one key, which has a writer", Guard::Read, Sharing::Rewritten);
+const OWN_FENCE: Load = guarded("fence-own", "each has its own fence", Guard::Fence, Sharing::Own);
+const SHARED_FENCE: Load = guarded("fence-shared", "all carry one fence", Guard::Fence, Sharing::Shared);
+
+const fn guarded(name: &'static str, label: &'static str, guard: Guard, sharing: Sharing) -> Load {
+    Load { name, label, operation: Operation::Guarded { guard, sharing } }
+}
+
+/// The workloads whose calls read a key or carry a fence.
+pub const GUARDED_LOADS: [Load; 5] = [OWN_READ, SHARED_READ, REWRITTEN_READ, OWN_FENCE, SHARED_FENCE];
+
+/// All transaction workloads, in the order in which they run. The workloads of one group run in the same rounds, so
+/// that their rates can be compared with each other.
+pub const GROUPS: [&[Load]; 7] = [
+    &[UPDATE],
+    &[TAGGED_SALE],
+    &[SALE, BOUNDED_SALE],
+    &[FEW_ACCOUNTS],
+    &[SOME_ACCOUNTS],
+    &[MANY_ACCOUNTS],
+    &GUARDED_LOADS,
+];
+
+/// Returns the workloads of all [`GROUPS`].
+pub fn loads() -> impl Iterator<Item = Load> {
+    GROUPS.into_iter().flatten().copied()
+}
 
 /// The workloads for which the manual compares kv with etcd, at each of [`COMPARED_CALLERS`].
 pub(crate) const COMPARED_LOADS: [Load; 3] = [MANY_ACCOUNTS, FEW_ACCOUNTS, SALE];
 /// The levels of concurrency at which the manual compares kv with etcd.
-pub const COMPARED_CALLERS: [Callers; 3] = [ONE_CALLER, Callers { count: 16, clients: 1 }, MANY_CALLERS];
+pub const COMPARED_CALLERS: [Callers; 3] = [ONE_CALLER, FEW_CALLERS, MANY_CALLERS];
 
 /// The workloads with hot keys, for which the manual compares each of [`HOT_CALLERS`] with a single caller.
 pub(crate) const HOT_LOADS: [Load; 4] = [UPDATE, TAGGED_SALE, SALE, FEW_ACCOUNTS];
-pub(crate) const HOT_CALLERS: [Callers; 2] = [MANY_CALLERS, Callers { count: 1_000, clients: 16 }];
+pub(crate) const HOT_CALLERS: [Callers; 2] = [MANY_CALLERS, MANY_CLIENTS];
+
+/// The levels of concurrency at which the manual shows [`BOUNDED_SALE`].
+pub(crate) const BOUNDED_CALLERS: [Callers; 4] = [ONE_CALLER, FEW_CALLERS, MANY_CALLERS, MANY_CLIENTS];
+/// The level of concurrency at which the manual shows [`GUARDED_LOADS`].
+pub(crate) const GUARDED_CALLERS: Callers = Callers { count: 64, clients: 1 };
 
 pub(crate) const ONE_CALLER: Callers = Callers { count: 1, clients: 1 };
+const FEW_CALLERS: Callers = Callers { count: 16, clients: 1 };
 pub(crate) const MANY_CALLERS: Callers = Callers { count: 1_000, clients: 1 };
+const MANY_CLIENTS: Callers = Callers { count: 1_000, clients: 16 };
 
 impl Load {
     /// Returns the levels of concurrency at which the manual shows this workload for the system `kind`, which may be
@@ -78,9 +151,25 @@ impl Load {
             callers.push(ONE_CALLER);
             callers.extend(HOT_CALLERS);
         }
+        if *self == BOUNDED_SALE {
+            callers.extend(BOUNDED_CALLERS);
+        }
+        if GUARDED_LOADS.contains(self) {
+            callers.push(GUARDED_CALLERS);
+        }
         callers.sort_unstable();
         callers.dedup();
         callers
+    }
+
+    /// Returns the workload that makes the same calls without sharing their guard, or `None` if there is none.
+    pub(crate) fn unshared(&self) -> Option<Self> {
+        match self.operation {
+            Operation::Guarded { sharing: Sharing::Own, .. } => None,
+            Operation::Guarded { guard: Guard::Read, .. } => Some(OWN_READ),
+            Operation::Guarded { guard: Guard::Fence, .. } => Some(OWN_FENCE),
+            _ => None,
+        }
     }
 
     /// Returns the workload name under which the results for the given concurrency are saved.

@@ -2,13 +2,16 @@
 
 use super::markdown::{MISSING, head, line, median_with_range, rounded};
 use crate::{
-    contention::{ATTEMPTS, COMPARED_CALLERS, COMPARED_LOADS, FAILED_PERCENT, HOT_CALLERS, HOT_LOADS, ONE_CALLER},
+    contention::{
+        ATTEMPTS, Callers, FAILED_PERCENT, GUARDED_CALLERS, GUARDED_LOADS, HOT_CALLERS, HOT_LOADS, LONGEST_PUT,
+        LONGEST_TRANSACTION, Load, ONE_CALLER, TIMEOUTS,
+    },
     kind::Kind,
     results::{CPU, PER_SECOND, Results, number, quantile},
 };
 
-/// Renders the table that compares kv's transactions with etcd's.
-pub(super) fn compared(results: &Results) -> String {
+/// Renders a table that compares kv with etcd in the given workloads, at each level of concurrency in `levels`.
+pub(super) fn compared(results: &Results, loads: &[Load], levels: &[Callers]) -> String {
     let mut text = head(&[
         "load",
         "callers",
@@ -18,9 +21,9 @@ pub(super) fn compared(results: &Results) -> String {
         "attempts per commit",
         "server CPU per commit, µs",
     ]);
-    for load in COMPARED_LOADS {
+    for load in loads {
         let mut label = load.label;
-        for callers in COMPARED_CALLERS {
+        for &callers in levels {
             let name = load.result_name(callers);
             let mut callers = callers.to_string();
             for kind in [Kind::Kv, Kind::Etcd] {
@@ -74,6 +77,40 @@ pub(super) fn hot_keys(results: &Results) -> String {
     text
 }
 
+/// Renders the table that compares callers who share a key or a fence with callers who each have their own.
+pub(super) fn shared_keys(results: &Results) -> String {
+    let mut text = head(&[
+        "load",
+        "system",
+        "commits per second",
+        "relative to own keys",
+        "timeouts",
+        "longest write of the key, ms",
+    ]);
+    for load in GUARDED_LOADS {
+        let mut label = load.label;
+        for kind in [Kind::Kv, Kind::Etcd] {
+            let runs =
+                |load: Load, figure| results.runs(&load.result_name(GUARDED_CALLERS), kind, figure).unwrap_or_default();
+            let rates = runs(load, PER_SECOND);
+            if rates.is_empty() {
+                continue;
+            }
+            let unshared_rates = load.unshared().map(|unshared| runs(unshared, PER_SECOND)).unwrap_or_default();
+            let writes = [runs(load, LONGEST_PUT), runs(load, LONGEST_TRANSACTION)].concat();
+            text += &line(&[
+                std::mem::take(&mut label),
+                kind.name(),
+                &median_with_range(rates),
+                &median_ratio(rates, unshared_rates),
+                &number(runs(load, TIMEOUTS).iter().sum(), 0),
+                &quantile(&writes, 1.0).map_or(MISSING.to_owned(), rounded),
+            ]);
+        }
+    }
+    text
+}
+
 /// Divides each round's value by the baseline of the same round, and formats the median ratio. Pairing the rounds
 /// cancels out slow drift in the machine's speed.
 fn median_ratio(runs: &[f64], baselines: &[f64]) -> String {
@@ -95,5 +132,19 @@ mod tests {
 
         let row = "| `update` of one key | 1,000 in 16 clients | 100 (90 to 320) | 0.80 | – | 0 (0 to 2.0) | – |";
         assert_eq!(Vec::from_iter(table.lines().skip(2)), [row]);
+    }
+
+    #[test]
+    fn a_shared_key_is_compared_with_own_keys_and_shows_the_timeouts_and_longest_write_of_all_rounds() {
+        let text = r#"{"machine":"","disk":""}
+            {"workload":"read-own 64/1","system":"kv","figure":"PER SECOND","runs":[100,200,400]}
+            {"workload":"read-rewritten 64/1","system":"kv","figure":"PER SECOND","runs":[90,100,320]}
+            {"workload":"read-rewritten 64/1","system":"kv","figure":"timeouts","runs":[0,0,2]}
+            {"workload":"read-rewritten 64/1","system":"kv","figure":"writer's longest put ms","runs":[5,6,7]}
+            {"workload":"read-rewritten 64/1","system":"kv","figure":"writer's longest transaction ms","runs":[9,70]}"#;
+        let table = shared_keys(&Results::parse(text).unwrap());
+
+        let row = "| all read one key, which has a writer | kv | 100 (90 to 320) | 0.80 | 2 | 70 |";
+        assert_eq!(table.lines().last(), Some(row));
     }
 }

@@ -6,7 +6,7 @@ use super::{
     markdown::{MISSING, head, line, loss, median_with_range, rounded, setup, versioned_names},
 };
 use crate::{
-    contention::{MANY_ACCOUNTS, MANY_CALLERS, SALE},
+    contention::{BOUNDED_CALLERS, BOUNDED_SALE, COMPARED_CALLERS, COMPARED_LOADS, MANY_ACCOUNTS, MANY_CALLERS, SALE},
     fault::{self, Fault, P99_AFTER, P99_BEFORE},
     kind::Kind,
     results::{
@@ -62,8 +62,10 @@ pub(super) fn render_section(name: &str, results: &Results) -> Result<String, St
         "latency" => table(results, &[LOW_RATE, HIGH_RATE, LONE_PUT, LONE_GET], &COMPARED, &LATENCY),
         "values" => table(results, &[LARGE_PUT, SMALL_PUT, SMALL_GET], &COMPARED, &BRIEF),
         "leaders" => table(results, &[SMALL_PUT, SMALL_GET], &TUNED, &BRIEF),
-        "transactions" => contention::compared(results),
+        "transactions" => contention::compared(results, &COMPARED_LOADS, &COMPARED_CALLERS),
         "hot-keys" => contention::hot_keys(results),
+        "bounded-increments" => contention::compared(results, &[BOUNDED_SALE], &BOUNDED_CALLERS),
+        "shared-keys" => contention::shared_keys(results),
         "failover" => failover(results),
 
         "windows" => table(results, &[OVERWRITE, YCSB_A], &Kind::ALL, &WINDOWS),
@@ -82,7 +84,8 @@ fn headline(results: &Results) -> String {
         ("synced overwrites per second", OVERWRITE.name, PER_SECOND),
         ("gets per second (YCSB C)", YCSB_C.name, PER_SECOND),
         ("transfers per second among 100,000 accounts", &MANY_ACCOUNTS.result_name(MANY_CALLERS), PER_SECOND),
-        ("transactions per second on one hot key", &SALE.result_name(MANY_CALLERS), PER_SECOND),
+        ("sales per second on one hot key, checked by the server", &BOUNDED_SALE.result_name(MANY_CALLERS), PER_SECOND),
+        ("the same, read and checked by the client", &SALE.result_name(MANY_CALLERS), PER_SECOND),
         ("longest put when a leader is killed, ms", Series::OPERATIONS, &Fault::Kill.metric_name(fault::LONGEST)),
     ] {
         let cells = [Kind::Kv, Kind::Etcd, Kind::Nats, Kind::Valkey]

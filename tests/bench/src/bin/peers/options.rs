@@ -13,6 +13,8 @@ use kv_bench::{
 const STEADY: &str = "steady";
 /// The `--loads` value that selects the transaction workloads.
 const TRANSACTIONS: &str = "transactions";
+/// The `--loads` value that selects the transaction workloads whose calls read a key or carry a fence.
+const SHARED_KEYS: &str = "shared-keys";
 /// The `--loads` value that selects the leader failover benchmarks.
 pub(crate) const FAILOVER: &str = "failover";
 /// The systems that the failover benchmarks run against.
@@ -71,7 +73,8 @@ pub(crate) struct Steady {
     #[arg(long, value_delimiter = ',', value_enum)]
     systems: Vec<Kind>,
     /// Comma-separated list of workloads to run. "steady" selects all put and get workloads, and "transactions" the
-    /// transaction workloads that the manual shows. Defaults to steady,transactions,failover
+    /// transaction workloads that the manual shows, of which "shared-keys" selects read-* and fence-*. Defaults to
+    /// steady,transactions,failover
     #[arg(long, value_delimiter = ',', value_parser = load_names())]
     loads: Vec<String>,
     /// Levels of concurrency for the transaction workloads, each COUNT or COUNT/CLIENTS, for example 1,256,1000/16.
@@ -107,8 +110,9 @@ impl Steady {
 
     /// Returns the levels of concurrency at which to run a transaction workload on the system `kind`. The list is empty
     /// if the workload should not run there.
-    pub(crate) fn callers(&self, load: &Load, kind: Kind) -> Vec<Callers> {
-        let is_named = self.loads.iter().any(|name| name == load.name);
+    fn callers(&self, load: &Load, kind: Kind) -> Vec<Callers> {
+        let is_guarded = contention::GUARDED_LOADS.contains(load);
+        let is_named = self.loads.iter().any(|name| name == load.name || (name == SHARED_KEYS && is_guarded));
         let published = load.published_callers(kind);
         let is_selected = is_named || (self.has(TRANSACTIONS) && !published.is_empty());
         if !is_selected || !contention::SYSTEMS.contains(&kind) {
@@ -122,6 +126,12 @@ impl Steady {
         }
     }
 
+    /// Returns the selected combinations of a workload in `loads` and a level of concurrency for the system `kind`.
+    pub(crate) fn cases(&self, loads: impl IntoIterator<Item = Load>, kind: Kind) -> Vec<(Load, Callers)> {
+        let cases = |load| self.callers(&load, kind).into_iter().map(move |callers| (load, callers));
+        loads.into_iter().flat_map(cases).collect()
+    }
+
     /// Returns the systems to benchmark.
     ///
     /// # Errors
@@ -130,7 +140,7 @@ impl Steady {
     pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
         let has_load = |kind: &Kind| {
             let fails_over = self.has(FAILOVER) && FAILOVER_SYSTEMS.contains(kind);
-            let transacts = contention::LOADS.iter().any(|load| !self.callers(load, *kind).is_empty());
+            let transacts = !self.cases(contention::loads(), *kind).is_empty();
             fails_over
                 || transacts
                 || workload::all().any(|workload| self.has(workload.name) && workload.systems.contains(kind))
@@ -164,8 +174,10 @@ impl Steady {
 
 fn load_names() -> PossibleValuesParser {
     let steady = workload::all().map(|workload| workload.name);
-    let transactions = contention::LOADS.map(|load| load.name);
-    PossibleValuesParser::new([STEADY, TRANSACTIONS, FAILOVER].into_iter().chain(steady).chain(transactions))
+    let transactions = contention::loads().map(|load| load.name);
+    PossibleValuesParser::new(
+        [STEADY, TRANSACTIONS, SHARED_KEYS, FAILOVER].into_iter().chain(steady).chain(transactions),
+    )
 }
 
 fn factor(text: &str) -> Result<f64, &'static str> {
@@ -218,13 +230,15 @@ mod tests {
     #[test]
     fn only_published_transaction_workloads_run_unless_named() {
         let counts = |line: &str, name: &str, kind| {
-            let load = contention::LOADS.into_iter().find(|load| load.name == name).unwrap();
+            let load = contention::loads().find(|load| load.name == name).unwrap();
             let callers = Args::parse_from(line.split(' ')).steady.callers(&load, kind);
             Vec::from_iter(callers.iter().map(|callers| callers.count))
         };
         assert_eq!(counts("peers", "update", Kind::Kv), [1, 1_000, 1_000]);
         assert_eq!(counts("peers --loads transactions --callers 7", "sale", Kind::Etcd), [7]);
         assert_eq!(counts("peers --loads update", "update", Kind::Etcd), [1, 16, 1_000]);
+        assert_eq!(counts("peers --loads shared-keys", "fence-own", Kind::Etcd), [64]);
+        assert!(counts("peers --loads shared-keys", "sale", Kind::Kv).is_empty());
         assert!(counts("peers", "update", Kind::Etcd).is_empty());
         assert!(counts("peers --loads steady", "sale", Kind::Kv).is_empty());
         assert!(counts("peers --loads sale", "sale", Kind::Nats).is_empty());

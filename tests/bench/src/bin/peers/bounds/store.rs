@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 
 use super::text;
 use crate::etcd::wire::{
-    Compare, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, compare,
+    Compare, KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, compare,
     kv_client::KvClient, lease_client::LeaseClient,
 };
 
@@ -51,10 +51,8 @@ impl Store {
     /// Writes several keys: sequentially for kv, and in a single transaction for etcd.
     pub(super) async fn put_all(&self, entries: Vec<(String, Bytes)>) -> Result<(), String> {
         if let Self::Etcd(channel) = self {
-            let puts = entries.into_iter().map(|(key, value)| PutRequest { key: key.into(), value, lease: 0 });
-            let success = puts.map(|put| RequestOp { request_put: Some(put) }).collect();
-            let request = TxnRequest { compare: Vec::new(), success };
-            return KvClient::new(channel.clone()).txn(request).await.map(drop).map_err(text);
+            let puts = entries.iter().map(|(key, value)| (key.as_str(), value.clone()));
+            return etcd_txn(channel, Vec::new(), puts.collect()).await.map(drop);
         }
         for (key, value) in entries {
             self.put(&key, value).await?;
@@ -86,9 +84,7 @@ impl Store {
         match self {
             Self::Kv(client) => Ok(client.get(key).await.map_err(text)?.map(|entry| (entry.revision.0, entry.value))),
             Self::Etcd(channel) => {
-                let request = RangeRequest { key: bytes(key), ..Default::default() };
-                let mut answer = KvClient::new(channel.clone()).range(request).await.map_err(text)?.into_inner();
-                Ok(answer.kvs.pop().map(|entry| (entry.mod_revision as u64, entry.value)))
+                Ok(etcd_get(channel, key).await?.map(|entry| (entry.mod_revision as u64, entry.value)))
             }
         }
     }
@@ -119,20 +115,10 @@ impl Store {
                 }
             }
             Self::Etcd(channel) => {
-                let mut request = TxnRequest::default();
-                let count = writes.len();
-                for Write { key, revision, value } in writes {
-                    let key = bytes(key);
-                    if let Some(revision) = revision {
-                        let target = compare::Target::Mod.into();
-                        request.compare.push(Compare { target, key: key.clone(), mod_revision: Some(revision as i64) });
-                    }
-                    let put = PutRequest { key, value, lease: 0 };
-                    request.success.push(RequestOp { request_put: Some(put) });
-                }
-                let answer = KvClient::new(channel.clone()).txn(request).await.map_err(text)?.into_inner();
-                let revision = revision(answer.header)?;
-                Ok(answer.succeeded.then(|| vec![revision; count]))
+                let compare = writes.iter().filter_map(|write| Some(has_revision(write.key, write.revision?)));
+                let puts = writes.iter().map(|write| (write.key, write.value.clone()));
+                let revision = etcd_txn(channel, compare.collect(), puts.collect()).await?;
+                Ok(revision.map(|revision| vec![revision; writes.len()]))
             }
         }
     }
@@ -150,6 +136,43 @@ impl Store {
             }
             Self::Etcd(channel) => ranges(channel, prefix, PAGE_ENTRIES, visit).await,
         }
+    }
+}
+
+/// Reads a key from etcd linearizably, with its metadata.
+pub(super) async fn etcd_get(channel: &Channel, key: &str) -> Result<Option<KeyValue>, String> {
+    let request = RangeRequest { key: bytes(key), ..Default::default() };
+    Ok(KvClient::new(channel.clone()).range(request).await.map_err(text)?.into_inner().kvs.pop())
+}
+
+/// Atomically applies `puts` on etcd if all conditions in `compare` hold. Returns the revision of the commit, or `None`
+/// if a condition failed.
+pub(super) async fn etcd_txn(
+    channel: &Channel,
+    compare: Vec<Compare>,
+    puts: Vec<(&str, Bytes)>,
+) -> Result<Option<u64>, String> {
+    let puts = puts.into_iter().map(|(key, value)| PutRequest { key: bytes(key), value, lease: 0 });
+    let success = puts.map(|put| RequestOp { request_put: Some(put) }).collect();
+    let answer = KvClient::new(channel.clone()).txn(TxnRequest { compare, success }).await.map_err(text)?.into_inner();
+    let revision = revision(answer.header)?;
+    Ok(answer.succeeded.then_some(revision))
+}
+
+/// Returns the etcd condition that `key` was last written at `revision`.
+pub(super) fn has_revision(key: &str, revision: u64) -> Compare {
+    let target = compare::Target::Mod.into();
+    Compare { target, key: bytes(key), mod_revision: Some(revision as i64), ..Compare::default() }
+}
+
+/// Returns the etcd condition that `key` was written fewer than `limit` times.
+pub(super) fn has_version_below(key: &str, limit: i64) -> Compare {
+    Compare {
+        result: compare::Operator::Less.into(),
+        target: compare::Target::Version.into(),
+        key: bytes(key),
+        version: Some(limit),
+        mod_revision: None,
     }
 }
 

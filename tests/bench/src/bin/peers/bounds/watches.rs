@@ -124,7 +124,7 @@ impl Watches {
                 self.started += usize::from(response.created);
                 for event in response.events {
                     let is_put = event.r#type() == wire::event::Type::Put;
-                    let wire::KeyValue { key, mod_revision, value } = event.kv.ok_or("an event has no key")?;
+                    let wire::KeyValue { key, mod_revision, value, .. } = event.kv.ok_or("an event has no key")?;
                     let watch = response.watch_id as u64;
                     let revision = mod_revision as u64;
                     self.changes.push_back(Change { watch, key, revision, value: is_put.then_some(value) });

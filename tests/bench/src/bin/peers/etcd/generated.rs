@@ -12,6 +12,9 @@ pub struct KeyValue {
     pub key: ::prost::bytes::Bytes,
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
+    /// Number of times that the key was written since it was created.
+    #[prost(int64, tag = "4")]
+    pub version: i64,
     #[prost(bytes = "bytes", tag = "5")]
     pub value: ::prost::bytes::Bytes,
 }
@@ -51,18 +54,58 @@ pub struct PutResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
 }
-/// A condition of a transaction. etcd's `result` field is omitted, so the comparison always tests for equality.
+/// A condition of a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Compare {
+    #[prost(enumeration = "compare::Operator", tag = "1")]
+    pub result: i32,
     #[prost(enumeration = "compare::Target", tag = "2")]
     pub target: i32,
     #[prost(bytes = "bytes", tag = "3")]
     pub key: ::prost::bytes::Bytes,
+    #[prost(int64, optional, tag = "4")]
+    pub version: ::core::option::Option<i64>,
     #[prost(int64, optional, tag = "6")]
     pub mod_revision: ::core::option::Option<i64>,
 }
 /// Nested message and enum types in `Compare`.
 pub mod compare {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Operator {
+        Equal = 0,
+        Less = 2,
+    }
+    impl Operator {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Equal => "EQUAL",
+                Self::Less => "LESS",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "EQUAL" => Some(Self::Equal),
+                "LESS" => Some(Self::Less),
+                _ => None,
+            }
+        }
+    }
     #[derive(
         Clone,
         Copy,

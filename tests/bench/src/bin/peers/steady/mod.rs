@@ -181,7 +181,7 @@ impl Run<'_> {
     async fn measure_transactions(&mut self) -> Result<(), String> {
         let mut contenders = Vec::new();
         for &kind in self.kinds {
-            if contention::LOADS.iter().any(|load| !self.args.steady.callers(load, kind).is_empty()) {
+            if !self.args.steady.cases(contention::loads(), kind).is_empty() {
                 match Contender::start(kind, self.args, self.data).await {
                     Ok(contender) => contenders.push((kind, contender)),
                     Err(error) => self.fail(format!("starting {}: {error}", kind.name())),
@@ -189,13 +189,13 @@ impl Run<'_> {
             }
         }
 
-        for load in contention::LOADS {
-            for (kind, rounds) in self.run_transaction_rounds(load, &mut contenders).await {
-                for (level, callers) in self.args.steady.callers(&load, kind).into_iter().enumerate() {
+        for loads in contention::GROUPS {
+            for (kind, rounds) in self.run_transaction_rounds(loads, &mut contenders).await {
+                let cases = self.args.steady.cases(loads.iter().copied(), kind);
+                for (case, (load, callers)) in cases.into_iter().enumerate() {
                     let name = load.result_name(callers);
-                    let values = |figure| rounds.iter().map(move |runs| runs[level][figure]);
-                    let series =
-                        rounds[0][level].keys().map(|figure| Series::new(&name, kind, figure, values(*figure)));
+                    let values = |figure| rounds.iter().map(move |runs| runs[case][figure]);
+                    let series = rounds[0][case].keys().map(|figure| Series::new(&name, kind, figure, values(*figure)));
                     self.report(&name, kind, series.collect())?;
                 }
             }
@@ -203,22 +203,25 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs all rounds of a transaction workload. For each system that completed every round, returns the metrics by
-    /// round and then by level of concurrency. A cluster that fails is removed from `contenders`.
+    /// Runs all rounds of a group of transaction workloads. For each system that completed every round, returns the
+    /// metrics by round, and then by workload and level of concurrency. A cluster that fails is removed from
+    /// `contenders`.
     async fn run_transaction_rounds(
         &mut self,
-        load: Load,
+        loads: &[Load],
         contenders: &mut Vec<(Kind, Contender)>,
     ) -> BTreeMap<Kind, Vec<Vec<Figures>>> {
         let options = &self.args.steady;
         let mut rounds = BTreeMap::<_, Vec<_>>::new();
         for round in 1..=options.rounds {
             for (kind, mut contender) in std::mem::take(contenders) {
-                let levels = options.callers(&load, kind);
-                if !levels.is_empty() {
-                    let name = format!("{} {round}/{} on {}", load.name, options.rounds, kind.name());
+                let cases = options.cases(loads.iter().copied(), kind);
+                if !cases.is_empty() {
+                    let mut names: Vec<_> = cases.iter().map(|(load, _)| load.name).collect();
+                    names.dedup();
+                    let name = format!("{} {round}/{} on {}", names.join(","), options.rounds, kind.name());
                     self.say(&format!("  {name}"));
-                    match contender.take_turn(load, &levels, options.time_factor).await {
+                    match contender.take_turn(&cases, options.time_factor).await {
                         Ok(runs) => rounds.entry(kind).or_default().push(runs),
                         Err(error) => {
                             self.fail(format!("{name}: {error}"));

@@ -1,4 +1,4 @@
-//! Measures read-modify-write transactions under contention, on kv and etcd.
+//! Measures transactions under contention, on kv and etcd.
 //!
 //! Each system keeps one cluster for all workloads, and is suspended while another system is measured. The callers run
 //! in a closed loop. Throughput, attempts and CPU time cover only the measurement window, in which all callers are
@@ -16,7 +16,7 @@ use std::{
 };
 
 use kv_bench::{
-    contention::{ATTEMPTS, Callers, FAILED_PERCENT, Load},
+    contention::{ATTEMPTS, Callers, FAILED_PERCENT, Guard, Load, Operation, Sharing, TIMEOUTS},
     kind::Kind,
     results::{CLIENT_CPU, CPU, PER_SECOND, SECONDS},
 };
@@ -24,11 +24,12 @@ use kv_tests::harness::until;
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
-    calls::{DEADLINE, Failure},
+    calls::{Caller, DEADLINE, Failure},
+    guards::{self, Locks},
     ledger::Ledger,
 };
 use crate::{
-    bounds::{cluster::Cluster, joined, store::Store},
+    bounds::{cluster::Cluster, joined, store::Store, text},
     measure::Usage,
     options::Args,
 };
@@ -82,24 +83,23 @@ impl Contender {
         Ok(Self { cluster, ledger: None, ledgers: 0 })
     }
 
-    /// Resumes the cluster, runs `load` once at each level of concurrency, and suspends the cluster again. Returns the
-    /// metrics of each run.
+    /// Resumes the cluster, runs each workload in `cases` once at its level of concurrency, and suspends the cluster
+    /// again. Returns the metrics of each run.
     ///
     /// # Errors
     /// Fails if the cluster does not respond, or if a run violates the workload's invariant. Failed calls are only
     /// counted.
     pub(crate) async fn take_turn(
         &mut self,
-        load: Load,
-        levels: &[Callers],
+        cases: &[(Load, Callers)],
         time_factor: f64,
     ) -> Result<Vec<Figures>, String> {
         self.cluster.system.resume().await?;
         let mut runs = Vec::new();
-        for &callers in levels {
+        for &(load, callers) in cases {
             let window = if callers.count <= SHORT_WINDOW_CALLERS_MAX { SHORT_WINDOW } else { LONG_WINDOW };
             let run = self.run(load, callers, window.mul_f64(time_factor)).await;
-            runs.push(run.map_err(|error| format!("with {callers} callers: {error}"))?);
+            runs.push(run.map_err(|error| format!("{} with {callers} callers: {error}", load.name))?);
         }
         self.cluster.system.suspend();
         Ok(runs)
@@ -107,23 +107,40 @@ impl Contender {
 
     async fn run(&mut self, load: Load, callers: Callers, window: Duration) -> Result<Figures, String> {
         let checker = self.cluster.store().await?;
-        let ledger = self.prepare_ledger(load, &checker).await?;
+        let ledger = self.prepare_ledger(load, callers, &checker).await?;
         let mut stores = Vec::new();
         for client in 0..callers.clients {
             stores.extend(self.cluster.stores((callers.count + client) / callers.clients).await?);
         }
 
+        let mut locks = Locks::default();
+        let has_fences = matches!(load.operation, Operation::Guarded { guard: Guard::Fence, .. });
+        let mut ready = Vec::new();
+        for (index, store) in stores.into_iter().enumerate() {
+            let lock = if has_fences { locks.get(&store, ledger.guard_key(index)).await? } else { None };
+            ready.push(Caller::new(store, lock));
+        }
+
         let progress = Arc::new(Progress::default());
         let mut tasks = JoinSet::new();
-        for store in stores {
-            tasks.spawn(call_until_stopped(store, Arc::clone(&ledger), Arc::clone(&progress)));
+        for (index, caller) in ready.into_iter().enumerate() {
+            tasks.spawn(call_until_stopped(caller, index, Arc::clone(&ledger), Arc::clone(&progress)));
         }
         sleep(RAMP).await;
+
+        let has_writer = matches!(load.operation, Operation::Guarded { sharing: Sharing::Rewritten, .. });
+        let writer = has_writer
+            .then(|| tokio::spawn(guards::rewrite(checker.clone(), ledger.guard_key(0), Instant::now() + window)));
         let start = self.sample(&progress)?;
         sleep(window).await;
         let end = self.sample(&progress)?;
         progress.is_stopped.store(true, Relaxed);
         let failures: Vec<_> = joined(tasks).await?.into_iter().flatten().collect();
+        let mut figures = match writer {
+            Some(writer) => writer.await.map_err(text)??,
+            None => Figures::new(),
+        };
+        locks.release().await?;
 
         // A call with an unknown outcome can still commit during the check, whose scan is not a snapshot. Only then is
         // the check retried.
@@ -144,23 +161,25 @@ impl Contender {
         let secs = (end.time - start.time).as_secs_f64();
         let window_commits = (end.commits - start.commits) as f64;
         let per_commit = |total: f64| total / window_commits.max(1.0);
-        Ok(Figures::from([
+        figures.extend([
             (SECONDS, secs),
             (PER_SECOND, window_commits / secs),
             (FAILED_PERCENT, 100.0 * failures.len() as f64 / (commits as f64 + failures.len() as f64)),
+            (TIMEOUTS, (failures.len() - unexpected.len()) as f64),
             (ATTEMPTS, per_commit((end.attempts - start.attempts) as f64)),
             (CPU, per_commit((end.server_cpu - start.server_cpu).as_secs_f64() * 1e6)),
             (CLIENT_CPU, per_commit((end.client_cpu - start.client_cpu).as_secs_f64() * 1e6)),
-        ]))
+        ]);
+        Ok(figures)
     }
 
     /// Returns the keys for the next run of `load`, creating them unless the previous run's keys can be reused.
-    async fn prepare_ledger(&mut self, load: Load, store: &Store) -> Result<Arc<Ledger>, String> {
+    async fn prepare_ledger(&mut self, load: Load, callers: Callers, store: &Store) -> Result<Arc<Ledger>, String> {
         if let Some(ledger) = self.ledger.as_ref().filter(|ledger| ledger.is_reusable_for(load.operation)) {
             return Ok(Arc::clone(ledger));
         }
         self.ledgers += 1;
-        let ledger = Ledger::new(load.operation, self.ledgers);
+        let ledger = Ledger::new(load.operation, callers.count, self.ledgers);
         ledger.fill(store).await?;
         Ok(Arc::clone(self.ledger.insert(Arc::new(ledger))))
     }
@@ -178,13 +197,14 @@ impl Contender {
 
 /// Runs one caller's transactions back to back until the run is stopped, and returns the failed calls.
 async fn call_until_stopped(
-    store: Store,
+    mut caller: Caller,
+    index: usize,
     ledger: Arc<Ledger>,
     progress: Arc<Progress>,
 ) -> Result<Vec<Failure>, String> {
     let mut failures = Vec::new();
     while !progress.is_stopped.load(Relaxed) {
-        match ledger.next_call().run(&store, &progress.attempts).await {
+        match caller.run(&ledger.next_call(index), &progress.attempts).await {
             Ok(()) => _ = progress.commits.fetch_add(1, Relaxed),
             Err(failure) => {
                 failures.push(failure);

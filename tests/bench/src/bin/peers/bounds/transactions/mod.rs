@@ -5,10 +5,11 @@
 //!
 //! Afterwards, a single client measures the latency of puts and of two-key transactions that span two shards.
 //!
-//! The [`contention`] module measures transactions that read their keys first and can conflict.
+//! The [`contention`] module measures transactions whose callers share keys.
 
 mod calls;
 pub(super) mod contention;
+mod guards;
 mod ledger;
 
 use std::time::{Duration, Instant};
