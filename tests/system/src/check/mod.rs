@@ -97,9 +97,10 @@ pub(crate) struct Arguments {
     /// six. You can also add transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, default_value = "mixed")]
     workload: String,
-    /// With --cluster: also check bank transfers and counters, watches, locks with fencing, and key expiry.
+    /// With --cluster: also check bank transfers and counters, sales with bounded increments, transactions that read
+    /// one key, watches, locks with fencing, and key expiry.
     ///
-    /// These four workloads check invariants rather than linearizability. Their calls are not saved in FILE, so they
+    /// These six workloads check invariants rather than linearizability. Their calls are not saved in FILE, so they
     /// can't be checked again later. Their keys start with kv-check/ and are deleted afterwards. Every node must run a
     /// release newer than 0.1.0.
     #[arg(long, requires = "live", conflicts_with = "generate")]

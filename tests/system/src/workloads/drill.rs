@@ -3,6 +3,9 @@
 //!
 //! Each transaction writes its own number to several new keys. The restored cluster must contain each transaction
 //! either completely or not at all, and must contain every transaction that was acknowledged before the backup started.
+//!
+//! From level 6, all transactions also read one key, so that several of them hold a lock on it during the backup. That
+//! key must be restored unchanged and unlocked.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,6 +19,7 @@ use kv_client::{
     Client, Transaction,
     backup::{self, Backup, BackupOptions, Store},
 };
+use kv_core::level::Level;
 use tokio::time::sleep;
 
 /// Number of tasks that run transactions during the backup.
@@ -24,6 +28,8 @@ const WRITERS: usize = 4;
 const KEYS: usize = 4;
 /// Number of transactions that must succeed before the backup starts.
 const TRANSACTIONS_BEFORE_BACKUP: usize = 16;
+/// The value of the key that all transactions read.
+const SHARED_VALUE: &str = "shared";
 
 /// A backup taken under load, together with the transactions that it must contain.
 #[derive(Debug)]
@@ -41,12 +47,18 @@ impl Drill {
     /// # Errors
     /// Fails if the backup fails, or if one of the transactions that must precede it fails.
     pub async fn back_up(client: &Client, store: &Store, prefix: &str) -> backup::Result<Self> {
+        let shared = shared_key(prefix);
+        client.put(&shared, SHARED_VALUE).await?;
+        // At lower levels, readers of one key abort each other, so few transactions would overlap with the backup.
+        let shares_locks = client.level().await? >= Level::SHARED_LOCKS;
+        let read = if shares_locks { Transaction::new().get(&shared) } else { Transaction::new() };
+
         let next = Cell::new(0);
         let acknowledged = RefCell::new(BTreeSet::new());
         let write = async || {
             let number: u64 = next.replace(next.get() + 1);
             let put = |all: Transaction, key| all.put(format!("{prefix}{number}/{key}"), number.to_string());
-            let written = client.transact((0..KEYS).fold(Transaction::new(), put)).await;
+            let written = client.transact((0..KEYS).fold(read.clone(), put)).await;
             written.map(|_| acknowledged.borrow_mut().insert(number))
         };
 
@@ -80,11 +92,23 @@ impl Drill {
     /// Fails with `Damaged` if the backup is incorrect, or with another error if the restore fails.
     pub async fn restore(&self, client: &Client, store: &Store) -> backup::Result<usize> {
         store.verify(&self.backup).await?.restore(client).await?;
+
+        let shared = shared_key(&self.prefix);
+        if client.get(&shared).await?.is_none_or(|entry| entry.value != SHARED_VALUE) {
+            return Err(backup::Error::Damaged(format!("the shared key {shared} is missing or was changed")));
+        }
+        // The delete would time out if a reader's lock had been restored.
+        client.delete(&shared).await?;
+
         let entries = client.scan_prefix(&self.prefix).stream();
         let number = |value: &[u8]| String::from_utf8_lossy(value).parse().unwrap_or(u64::MAX);
         let found: Vec<_> = entries.map_ok(|entry| number(&entry.value)).try_collect().await?;
         judge(&self.acknowledged, &found).map_err(backup::Error::Damaged)
     }
+}
+
+fn shared_key(prefix: &str) -> String {
+    format!("{prefix}shared")
 }
 
 /// Checks the transactions in a restored backup, and returns their number. Every `acknowledged` transaction must be

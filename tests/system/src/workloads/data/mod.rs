@@ -4,6 +4,8 @@
 //! | Workload | What its checker requires |
 //! |---|---|
 //! | [`transfers`] | a bank's accounts always have the same sum, whether in one shard or many; counters count each increment once |
+//! | [`sales`] | a stock with a lower bound is never oversold, and stock plus orders is constant |
+//! | [`readers`] | transactions that read one key never commit on a stale value, and its writer gets through |
 //! | [`watches`] | each watcher receives each acknowledged put once and in order, unless it is first notified of lost history; a final scan agrees |
 //! | [`locks`] | fencing tokens increase, and no fenced write commits after a later holder acquired the lock |
 //! | [`deadlines`] | no key expires early, and all keys expire eventually |
@@ -22,6 +24,8 @@ mod deadlines;
 mod finding;
 mod locks;
 mod publishes;
+mod readers;
+mod sales;
 mod snapshots;
 mod topics;
 mod transfers;
@@ -63,7 +67,7 @@ pub struct DataLoad {
 /// Selects which of the invariant-checking workloads to run.
 #[derive(Clone, Debug, Default)]
 pub struct WorkloadSelection {
-    /// Whether to run the `transfers`, `watches`, `locks` and `deadlines` workloads.
+    /// Whether to run the `transfers`, `sales`, `readers`, `watches`, `locks` and `deadlines` workloads.
     pub data: bool,
     /// Whether to run the `topics` workload. It requires nodes that support topics, and permissions on more keys than
     /// the other workloads need.
@@ -139,6 +143,8 @@ impl DataLoad {
                 .map_err(|error| format!("--data needs transactions, but the cluster could not commit one: {error}"))?;
             workloads.extend([
                 tokio::spawn(transfers::run(task("transfers"))),
+                tokio::spawn(sales::run(task("sales"))),
+                tokio::spawn(readers::run(task("readers"))),
                 tokio::spawn(watches::run(task("watches"))),
                 tokio::spawn(locks::run(task("locks"))),
                 tokio::spawn(deadlines::run(task("deadlines"))),

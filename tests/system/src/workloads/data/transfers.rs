@@ -82,9 +82,14 @@ pub(super) async fn open(task: &mut Task) -> Result<(), String> {
 
 /// Creates `accounts` with their initial balance in one transaction, retrying on errors.
 pub(super) async fn open_accounts(task: &mut Task, accounts: &[String]) -> Result<(), String> {
-    // This condition prevents a delayed duplicate of the request from resetting the accounts.
-    let opening = Transaction::new().require_absent(&accounts[0]);
-    let opening = accounts.iter().fold(opening, |opening, key| opening.put(key, BALANCE.to_string()));
+    create_once(task, accounts, BALANCE).await
+}
+
+/// Creates `keys` with the same `value` in one transaction, retrying on errors.
+pub(super) async fn create_once(task: &mut Task, keys: &[String], value: i64) -> Result<(), String> {
+    // This condition prevents a delayed duplicate of the request from resetting the keys.
+    let opening = Transaction::new().require_absent(&keys[0]);
+    let opening = keys.iter().fold(opening, |opening, key| opening.put(key, value.to_string()));
     let open = |client: Client| -> kv_client::Call<kv_client::Result<()>> {
         let opened = client.transact(opening.clone());
         Box::pin(async move {
