@@ -35,7 +35,7 @@
 //! | parallel operations on a range | [`Client::count`], [`Client::map_reduce`], [`Client::partitions`], [`Client::delete_prefix`] |
 //! | point-in-time reads of a range | [`Client::snapshot`] |
 //! | expiring keys | [`Put::ttl`], [`Client::renew`], [`Client::ttl`] |
-//! | counters | [`Client::increment`] |
+//! | counters, stock and quotas | [`Client::increment`], [`Transaction::increment_within`] |
 //! | multi-key transactions | [`Client::transact`], [`Client::transaction`] |
 //! | change notifications | [`Client::watch`] |
 //! | messages and queues | [`topics`] |

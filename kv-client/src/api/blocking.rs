@@ -126,7 +126,8 @@ impl Client {
         self.run(|client| client.delete(key))
     }
 
-    /// Adds `by` to a counter and returns the new value. See [`AsyncClient::increment`].
+    /// Adds `by` to a counter and returns the new value. See [`AsyncClient::increment`]. To set a bound, use
+    /// `client.run(|client| client.increment("stock", -1).at_least(0))`.
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
         self.run(|client| client.increment(key, by))
     }

@@ -5,7 +5,12 @@
 
 use std::{borrow::Cow, fmt, time::Duration};
 
+use kv_core::{command::RejectedWrite, counter::IncrementError, error::Error as CoreError};
+
 use super::types::{Entry, Revision};
+
+/// The start of the message with which a node rejects an operation that its version doesn't have.
+pub(crate) const UNKNOWN_OPERATION: &str = "an unknown operation";
 
 /// The result of a client call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -33,6 +38,9 @@ pub enum ErrorKind {
     SessionExpired,
     /// A write's condition or a transaction's requirement was not met, or the lock is held by someone else. Read the
     /// key again before deciding whether to retry. [`Error::current`] returns the key's current revision.
+    ///
+    /// A write also fails with this kind if it would violate a counter's bound (see [`Error::counter`]), or would keep
+    /// the time to live of a key that is absent.
     ///
     /// An [admin operation](crate::admin) fails with this kind if a later operation superseded it.
     Conflict,
@@ -87,10 +95,13 @@ pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
     is_of_snapshot: bool,
+    is_rejected_write: bool,
     message: Cow<'static, str>,
     retry_after: Option<Duration>,
     current: Option<Revision>,
     current_entry: Option<Box<Entry>>,
+    /// Boxed to keep the error small, since every call returns one by value.
+    counter: Option<Box<i64>>,
     key: Option<Box<[u8]>>,
 }
 
@@ -102,6 +113,7 @@ impl fmt::Debug for Error {
             .field("message", &self.message)
             .field("retry_after", &self.retry_after)
             .field("current", &self.current)
+            .field("counter", &self.counter)
             .field("key", &self.key.as_deref().map(shown))
             .finish_non_exhaustive()
     }
@@ -145,8 +157,8 @@ impl Error {
         self.retry_after
     }
 
-    /// Returns the key's current revision after an [`ErrorKind::Conflict`]. Returns `None` if the key is absent, and
-    /// for all other error kinds.
+    /// Returns the key's current revision after an [`ErrorKind::Conflict`]. Returns `None` if the key is absent, if
+    /// the cause was a [counter's bound](Self::counter), and for all other error kinds.
     #[must_use]
     pub fn current(&self) -> Option<Revision> {
         self.current
@@ -174,9 +186,20 @@ impl Error {
         self.current_entry.as_deref()
     }
 
+    /// Returns the counter's unchanged value if an increment failed because of its
+    /// [lower](crate::Increment::at_least) or [upper](crate::Increment::at_most) bound. The error's kind is then
+    /// [`ErrorKind::Conflict`], and [`Error::key`] returns the counter's key. Returns `None` for all other errors.
+    #[must_use]
+    pub fn counter(&self) -> Option<i64> {
+        self.counter.as_deref().copied()
+    }
+
     /// Returns the key that caused the error, if any:
     ///
     /// * For a transaction's [`ErrorKind::Conflict`], the key of the first requirement that was not met.
+    /// * For an increment that violates a bound, overflows or finds no number, the counter's key. Below cluster feature
+    ///   level 6, a transaction doesn't report it.
+    /// * For a put that would [keep the time to live](crate::Put::keep_ttl) of an absent key, that key.
     /// * For a lock conflict, the lock's name.
     /// * For an [`ErrorKind::Invalid`] caused by a value that can't be decoded, the value's key if it is known.
     #[must_use]
@@ -193,10 +216,12 @@ impl Error {
             kind,
             outcome: Outcome::NotApplied,
             is_of_snapshot: false,
+            is_rejected_write: false,
             message: message.into(),
             retry_after: None,
             current: None,
             current_entry: None,
+            counter: None,
             key: None,
         }
     }
@@ -204,6 +229,28 @@ impl Error {
     /// Creates the error for a snapshot that is no longer open, or whose node is unresponsive.
     pub(crate) fn of_snapshot(kind: ErrorKind, message: String) -> Self {
         Self { is_of_snapshot: true, ..Self::not_applied(kind, message) }
+    }
+
+    /// Creates the error for an increment of `key` that failed for `reason`.
+    pub(crate) fn of_increment(key: &[u8], reason: IncrementError) -> Self {
+        Self::from(CoreError::from(reason)).for_rejected_write(key)
+    }
+
+    /// Creates the error for a put that would keep the time to live of `key`, which is absent.
+    pub(crate) fn of_absent_key(key: &[u8]) -> Self {
+        Self::from(CoreError::from(RejectedWrite::AbsentKey(0))).for_rejected_write(key)
+    }
+
+    /// Marks this error as the rejection of a write to `key`, and names the key in the message.
+    pub(crate) fn for_rejected_write(self, key: &[u8]) -> Self {
+        let message = format!("can't write {}: {}", shown(key), self.message).into();
+        Self { is_rejected_write: true, message, ..self.with_key(key) }
+    }
+
+    /// Returns whether a write was rejected because of its key's state, such as a counter that is at its bound. Unlike
+    /// an unmet requirement, this doesn't imply a concurrent writer, so a retry would fail in the same way.
+    pub(crate) fn is_rejected_write(&self) -> bool {
+        self.is_rejected_write
     }
 
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
@@ -253,8 +300,8 @@ pub(crate) fn shown(key: &[u8]) -> String {
 
 /// Converts a kv-core error. `NotLeader`, `StaleEpoch` and `NoQuorum` all become `Unavailable`, because the client
 /// handles redirects internally.
-impl From<kv_core::error::Error> for Error {
-    fn from(error: kv_core::error::Error) -> Self {
+impl From<CoreError> for Error {
+    fn from(error: CoreError) -> Self {
         use kv_core::error::ErrorKind as Core;
         let kind = match error.kind() {
             Core::NotLeader | Core::StaleEpoch | Core::NoQuorum => ErrorKind::Unavailable,
@@ -276,12 +323,12 @@ impl From<kv_core::error::Error> for Error {
         };
 
         // Release 0.1.0 has no error kind for unsupported operations, so match on its message.
-        if kind == ErrorKind::Invalid && error.message().starts_with("an unknown operation") {
+        if kind == ErrorKind::Invalid && error.message().starts_with(UNKNOWN_OPERATION) {
             let message = "a node runs an older version, which can't do this; upgrade all nodes first";
             return Self::not_applied(ErrorKind::Unsupported, message).with_outcome(outcome);
         }
 
-        Self::not_applied(kind, error.message().to_owned())
+        Self { counter: error.counter().map(Box::new), ..Self::not_applied(kind, error.message().to_owned()) }
             .with_outcome(outcome)
             .with_retry_after(error.retry_after_ms().map(Duration::from_millis))
             .with_current(error.current())
@@ -304,8 +351,8 @@ mod tests {
 
     #[test]
     fn a_conflict_reports_the_current_revision() {
-        let absent = Error::from(kv_core::error::Error::conflict(Revision(0)));
-        let present = Error::from(kv_core::error::Error::conflict(Revision(7)));
+        let absent = Error::from(CoreError::conflict(Revision(0)));
+        let present = Error::from(CoreError::conflict(Revision(7)));
         assert_eq!((absent.kind(), absent.current()), (ErrorKind::Conflict, None));
         assert_eq!((present.kind(), present.current()), (ErrorKind::Conflict, Some(Revision(7))));
     }

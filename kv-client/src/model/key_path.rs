@@ -30,7 +30,8 @@ const RESERVED_ROOTS: [&str; 3] = ["blobs", "tickets", "topics"];
 /// * Different parts give different keys. The integer `17` and the text `"17"` are different parts.
 /// * Every part ends with `/`. Used as a prefix, a path therefore matches itself and the paths that extend it, and the
 ///   path for `ada` never matches the one for `adam`.
-/// * Integers sort numerically.
+/// * Integers sort numerically. Text doesn't sort alphabetically, because keys are compared with their escapes and
+///   their final `/`. For example, a scan returns the parts `a-1`, `a.txt` and `a` in that order.
 ///
 /// Building a path never fails. A call fails with `Invalid` if the encoded key is longer than
 /// [`KEY_BYTES_MAX`](crate::KEY_BYTES_MAX).

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_core::{
-    command::{Action, Condition},
+    command::{Action, Condition, Increment},
     error::{Error as CoreError, ErrorKind as CoreKind, Outcome},
     scan::Found,
     snapshot::SnapshotAnswer,
@@ -16,15 +16,16 @@ use kv_core::{
 };
 use kv_proto::{
     convert::{
-        changes_from_wire, entry_from_wire, error_from_wire, id_from_wire, news_from_wire, page_from_wire,
-        page_request_to_wire, snapshot_answer_from_wire, token_from_wire, token_to_wire, transacted_from_wire,
-        transaction_to_operation, wait_to_wire,
+        changes_from_wire, entry_from_wire, error_from_wire, id_from_wire, increment_to_wire, news_from_wire,
+        page_from_wire, page_request_to_wire, snapshot_answer_from_wire, token_from_wire, token_to_wire,
+        transacted_from_wire, transaction_to_operation, wait_to_wire,
     },
     v1,
 };
 use prost::Message;
 
 use crate::model::{
+    error::UNKNOWN_OPERATION,
     operation::{Answer, KeyRead, Operation, Write},
     types::{Consistency, Durability, Entry, Fate, Previous, Read, Receipt},
 };
@@ -100,9 +101,8 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
             v1::op::Operation::Renew(v1::RenewRequest { key, ttl_ms, if_revision, session, remove_ttl: ttl_ms == 0 })
         }
         Action::Increment(by, _, bounds) => {
-            let increment = kv_core::command::Increment { key: write.key.clone(), by: *by, bounds: *bounds };
-            let v1::Addition { key, by, bounded_key, at_least, at_most } =
-                kv_proto::convert::increment_to_wire(&increment);
+            let increment = Increment { key: write.key.clone(), by: *by, bounds: *bounds };
+            let v1::Addition { key, by, bounded_key, at_least, at_most } = increment_to_wire(&increment);
             v1::op::Operation::Increment(v1::IncrementRequest {
                 key,
                 by,
@@ -149,7 +149,7 @@ pub(crate) fn estimated_bytes(operation: &v1::op::Operation) -> usize {
         Operation::GetTtl(get) => get.key.len(),
         Operation::PutWithTtl(timed) => timed.put.as_ref().map_or(0, |put| put.key.len() + put.value.len()),
         Operation::Renew(renew) => renew.key.len(),
-        Operation::Increment(increment) => increment.key.len(),
+        Operation::Increment(increment) => increment.key.len() + increment.bounded_key.len(),
         Operation::Page(page) => range(page.range.as_ref()),
         Operation::Changes(changes) => {
             range(changes.range.as_ref()) + changes.unlisted.as_ref().map_or(0, |key| key.len())
@@ -181,7 +181,7 @@ fn items_in(request: &v1::ExecuteRequest) -> usize {
 pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> Result<Answer, CoreError> {
     use v1::result::Result as Wire;
     let answer = match (result.ok_or_else(mismatch)?, asked) {
-        (Wire::Error(detail), _) => return Err(error_from_wire(detail)),
+        (Wire::Error(detail), _) => return Err(explain_missing_bounds(error_from_wire(detail))),
         (Wire::Get(response), Operation::Get { read: KeyRead::Entry, .. }) => Some(Answer::Read(Read {
             entry: response.entry.map(entry),
             revision: Revision(response.revision),
@@ -228,6 +228,15 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
         ) => None,
     };
     answer.ok_or_else(mismatch)
+}
+
+/// Recognizes the response of a node that predates bounds. A bounded increment has its key in a new field, so that such
+/// a node rejects the request instead of ignoring the bounds. The client itself never sends an empty key.
+fn explain_missing_bounds(error: CoreError) -> CoreError {
+    if error.kind() == CoreKind::Invalid && error.message().starts_with("the key is empty") {
+        return CoreError::invalid(UNKNOWN_OPERATION).with_outcome(error.outcome());
+    }
+    error
 }
 
 /// Converts a watch response into its update and the token for resuming after that update.
@@ -346,7 +355,10 @@ pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
 
 #[cfg(test)]
 mod tests {
+    use kv_core::types::Key;
+
     use super::*;
+    use crate::{Error, ErrorKind};
 
     #[test]
     fn the_size_estimate_counts_keys_that_keep_their_ttl() {
@@ -354,5 +366,23 @@ mod tests {
         let request = v1::TransactRequest { mutations: vec![mutation; 128], ..v1::TransactRequest::default() };
         let bytes = request.encoded_len();
         assert!(estimated_bytes(&v1::op::Operation::Transact(request)) >= bytes);
+    }
+
+    #[test]
+    fn a_node_that_finds_no_key_in_a_bounded_increment_needs_an_upgrade() {
+        let bounds = kv_core::counter::Bounds::new(Some(0), None).unwrap();
+        let asked = Operation::Write(Write {
+            key: Key::new("stock").unwrap(),
+            action: Action::Increment(-1, None, bounds),
+            condition: Condition::Always,
+            return_previous: false,
+            durability: None,
+        });
+        let v1::op::Operation::Increment(request) = operation(&asked, None) else { panic!("not an increment") };
+        let rejection = kv_proto::convert::error_to_wire(&Key::new(request.key).unwrap_err());
+
+        let error = Error::from(answer(&asked, Some(v1::result::Result::Error(rejection))).unwrap_err());
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        assert!(error.to_string().contains("upgrade"), "{error}");
     }
 }

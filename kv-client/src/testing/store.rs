@@ -11,7 +11,10 @@ use std::{
 };
 
 use kv_core::{
-    command::{Action, Condition, Lifetime, Transacted, Transaction, transaction::TRANSACTION_BYTES_MAX},
+    command::{
+        Action, Condition, Increment, Lifetime, Mutation, RejectedWrite, Transacted, Transaction,
+        transaction::TRANSACTION_BYTES_MAX,
+    },
     counter,
     error::Error as CoreError,
     level::Level,
@@ -182,7 +185,8 @@ impl Store {
             Condition::Absent => held.is_none(),
             Condition::RevisionIs(revision) => current == revision,
         };
-        if !holds || (held.is_none() && matches!(action, Action::Renew(_) | Action::Persist)) {
+        let needs_key = matches!(action, Action::Renew(_) | Action::Persist | Action::PutKeepingTtl(_));
+        if !holds || (needs_key && held.is_none()) {
             return Err(Error::from(CoreError::conflict(current)).with_current_entry(held.filter(|_| return_previous)));
         }
 
@@ -230,13 +234,17 @@ impl Store {
         }
 
         // Run every step that can be rejected before writing any keys, so that a rejection leaves them unchanged.
+        let keeps_ttl_of_absent_key = |mutation: &Mutation| {
+            matches!(mutation.put, Some((_, Lifetime::Kept))) && self.stored_entry(&mutation.key).is_none()
+        };
+        if let Some(index) = transaction.mutations.iter().position(keeps_ttl_of_absent_key) {
+            return Ok(Transacted::Rejected(RejectedWrite::AbsentKey(index)));
+        }
         let mut sums = Vec::new();
-        for (index, kv_core::command::Increment { key, by, bounds }) in transaction.increments.into_iter().enumerate() {
+        for (index, Increment { key, by, bounds }) in transaction.increments.into_iter().enumerate() {
             match counter::add(self.entry(&key).map(|entry| entry.value).as_deref(), by, bounds) {
                 Ok(sum) => sums.push((sum, key)),
-                Err(reason) => {
-                    return Ok(Transacted::Rejected(kv_core::command::RejectedWrite::Increment(index, reason)));
-                }
+                Err(reason) => return Ok(Transacted::Rejected(RejectedWrite::Increment(index, reason))),
             }
         }
         let topic = match transaction.topic.map(|command| self.run_on_topic(&command)).transpose() {

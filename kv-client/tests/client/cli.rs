@@ -283,7 +283,7 @@ fn the_page_on_the_command_line_shows_real_output() {
     assert_eq!(status["nodes"][1]["standing"], "draining");
     assert_eq!(status["shards"][1]["under_way"], "shard 1: 62 % sent to node 4");
     let nodes = json(&kv(&cluster, &["node", "list", "-o", "json"]));
-    assert_eq!((&nodes["level"], &nodes["nodes"][1]["standing"]), (&5.into(), &"draining".into()));
+    assert_eq!((&nodes["level"], &nodes["nodes"][1]["standing"]), (&6.into(), &"draining".into()));
     let shards = json(&kv(&cluster, &["shard", "list", "-o", "json"]));
     assert_eq!(shards["shards"][1]["planned_nodes"], serde_json::json!([1, 4, 3]));
     let expired_wait = run_documented(&cluster, &["node", "drain", "2", "--wait", "2"]);
@@ -328,7 +328,7 @@ fn every_listing_says_what_the_cluster_is_missing() {
     };
     let mut cluster = Cluster::start(3);
     cluster.store.lock().map.level = 2;
-    says(&cluster, "the cluster works at level 2; it rises to 5");
+    says(&cluster, "the cluster works at level 2; it rises to 6");
     cluster.store.lock().map.level = 1;
     cluster.store.lock().members.released = [3].into();
     says(&cluster, "members can't change until node 3 is upgraded");

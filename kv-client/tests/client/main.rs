@@ -26,6 +26,7 @@ mod key_paths;
 mod newcomer;
 mod observing;
 mod registrations;
+mod rejected_writes;
 mod routing;
 mod snapshots;
 mod zones;

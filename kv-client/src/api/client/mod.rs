@@ -288,7 +288,7 @@ impl Client {
 
     /// Adds `by` to the counter stored at a key, and returns the new value. A counter is stored as the shortest decimal
     /// representation of an `i64`, and a missing key counts as 0. The key keeps its time to live. The write always uses
-    /// `Durability::Sync`.
+    /// `Durability::Sync`. To limit the result, add [`Increment::at_least`] or [`Increment::at_most`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -300,8 +300,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails with `Invalid`, leaving the key unchanged, if the value is not a number or the sum overflows. Other errors
-    /// are the same as for [`Client::put`].
+    /// * `Conflict` if the result would violate a bound. [`Error::counter`] returns the unchanged value.
+    /// * `Invalid` if the value is not a number, the sum overflows, or the lower bound is above the upper bound.
+    ///
+    /// Other errors are the same as for [`Client::put`].
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Increment {
         Increment::new(self.backend.clone(), key.as_ref(), by)
     }

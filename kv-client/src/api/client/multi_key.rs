@@ -115,6 +115,8 @@ impl Client {
     ///
     /// # Errors
     /// * `Conflict` if a requirement is not met. [`Error::key`] and [`Error::current`] describe one failed requirement.
+    /// * `Conflict` if all requirements are met, but an increment would violate its
+    ///   [bounds](Transaction::increment_within), or the key of a [`Transaction::put_keeping_ttl`] is absent.
     /// * `Timeout` if other transactions keep this transaction's keys locked until the deadline.
     /// * `Invalid` if the transaction violates the rules of [`Transaction`].
     ///
@@ -126,6 +128,9 @@ impl Client {
     /// Runs a closure as a transaction and returns its result. The closure reads and writes through the [`Txn`] that it
     /// receives. The writes are committed atomically, and only if none of the keys that were read has changed. If one
     /// has, the closure is retried until the deadline. The keys must follow the rules of [`Transaction`].
+    ///
+    /// Only calls on the [`Txn`] are part of the transaction. A [scan](Client::scan) inside the closure doesn't see the
+    /// closure's writes, and the commit doesn't check whether the scanned keys have changed.
     ///
     /// Calls of this client and its clones that conflict over a key take turns, roughly in the order in which they
     /// started. Conflicts with other clients are retried after a random backoff.
@@ -152,9 +157,15 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Returns the closure's error, or any error of [`Client::transact`]. Fails with `Conflict` only if the lock used
-    /// as a [fence](Txn::fence) was lost. If every attempt loses to another writer until the deadline, the call fails
-    /// with `Timeout` and nothing was written. The closure is not retried after a commit with an unknown outcome.
+    /// Returns the closure's error, or any error of [`Client::transact`]. Fails with `Conflict` only if a retry
+    /// wouldn't help:
+    ///
+    /// * The lock used as a [fence](Txn::fence) was lost, or an [acknowledgement](Txn::ack) came too late.
+    /// * An increment would violate its [bounds](Txn::increment_within).
+    /// * The key of a [`Txn::put_keeping_ttl`] is absent.
+    ///
+    /// If every attempt loses to another writer until the deadline, the call fails with `Timeout` and nothing was
+    /// written. The closure is not retried after a commit with an unknown outcome.
     pub fn transaction<'a, T, Run>(&self, body: impl FnMut(Txn) -> Run + Send + 'a) -> Interactive<'a, T>
     where
         Run: Future<Output = Result<T>> + Send + 'a,

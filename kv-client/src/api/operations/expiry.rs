@@ -4,6 +4,7 @@ use std::{future::IntoFuture, time::Duration};
 
 use kv_core::{
     command::{Action, Condition},
+    counter::Bounds,
     types::Key,
 };
 
@@ -119,13 +120,46 @@ pub struct Increment {
     backend: Backend,
     key: Result<Key>,
     by: i64,
+    at_least: Option<i64>,
+    at_most: Option<i64>,
     ttl: Option<Duration>,
     deadline: Option<Duration>,
 }
 
 impl Increment {
     pub(crate) fn new(backend: Backend, key: &[u8], by: i64) -> Self {
-        Self { backend, key: key_of(key), by, ttl: None, deadline: None }
+        Self { backend, key: key_of(key), by, at_least: None, at_most: None, ttl: None, deadline: None }
+    }
+
+    /// Makes a decrement fail with `Conflict` if its result would be below `minimum`. The shard checks the bound, so
+    /// concurrent callers don't conflict with each other. A failed call changes nothing, and doesn't create the key.
+    /// [`Error::counter`] returns the counter's value.
+    ///
+    /// The bound doesn't apply to a positive amount, so a counter that is already too low can still rise. An amount of
+    /// 0 checks both this bound and [`at_most`](Self::at_most).
+    ///
+    /// Bounds require cluster feature level 6. At a lower level, the call fails without writing anything.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// client.put("stock", "3").await?;
+    /// assert_eq!(client.increment("stock", -2).at_least(0).await?, 1);
+    /// let error = client.increment("stock", -2).at_least(0).await.unwrap_err();
+    /// assert_eq!(error.counter(), Some(1));
+    /// # Ok(()) }
+    /// ```
+    pub fn at_least(mut self, minimum: i64) -> Self {
+        self.at_least = Some(minimum);
+        self
+    }
+
+    /// Makes an increment fail with `Conflict` if its result would be above `maximum`. The bound doesn't apply to a
+    /// negative amount, so a user who is above a lowered quota can still free some of it. In all other respects it
+    /// works like [`at_least`](Self::at_least).
+    pub fn at_most(mut self, maximum: i64) -> Self {
+        self.at_most = Some(maximum);
+        self
     }
 
     /// Sets the time to live to use if the increment creates the key. An existing key keeps its current time to live.
@@ -147,10 +181,17 @@ impl IntoFuture for Increment {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let action = Action::Increment(self.by, self.ttl.map(ttl_of).transpose()?, Default::default());
-            match self.backend.run(sync_write(self.key?, action, Condition::Always), self.deadline).await? {
-                Answer::Counted(number) => Ok(number),
-                other => Err(unexpected_answer(&other)),
+            let key = self.key?;
+            let bounds = Bounds::new(self.at_least, self.at_most)?;
+            let action = Action::Increment(self.by, self.ttl.map(ttl_of).transpose()?, bounds);
+
+            match self.backend.run(sync_write(key.clone(), action, Condition::Always), self.deadline).await {
+                Ok(Answer::Counted(number)) => Ok(number),
+                Ok(other) => Err(unexpected_answer(&other)),
+                Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Invalid) => {
+                    Err(error.for_rejected_write(key.as_bytes()))
+                }
+                Err(error) => Err(error),
             }
         })
     }

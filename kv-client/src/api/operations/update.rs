@@ -89,6 +89,9 @@ impl<'a, E: From<Error>> Update<'a, E> {
 
     /// Preserves the expiry time of an existing key, like [`Put::keep_ttl`](crate::Put::keep_ttl). If the key expires
     /// during the update, the closure is rerun with the key absent.
+    ///
+    /// Unlike that put, the update creates an absent key if the closure returns a value for it. The new key never
+    /// expires unless [`ttl`](Self::ttl) is also set. To leave the key absent, return [`Next::Keep`].
     pub fn keep_ttl(mut self) -> Self {
         self.expiry.keep_ttl = true;
         self

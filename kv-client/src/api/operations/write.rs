@@ -141,11 +141,13 @@ impl Put {
         self
     }
 
-    /// Preserves the key's current expiry time. If the key has no expiry time, doesn't exist or has just expired, the
-    /// new value never expires. To avoid recreating a missing or expired key, add [`if_revision`](Self::if_revision).
+    /// Preserves the key's current expiry time, or its lack of one. If the key is absent, for example because it has
+    /// just expired, the put fails with `Conflict`, and [`Error::current`] returns `None`. To create the key in that
+    /// case, follow up with a put that has [`if_absent`](Self::if_absent) and a [`ttl`](Self::ttl). The put waits for
+    /// its result even with `Durability::Async`.
     ///
-    /// If both this method and [`ttl`](Self::ttl) are called, the last call wins. Requires cluster feature level 3. At
-    /// a lower level, the put fails without writing anything.
+    /// If both this method and [`ttl`](Self::ttl) are called, the last call wins. Requires cluster feature level 3.
+    /// Below level 6, an absent key is created without an expiry time.
     pub fn keep_ttl(self) -> Self {
         self.with(|write| write.action = Action::PutKeepingTtl(write.action.value().cloned().unwrap_or_default()))
     }
@@ -167,10 +169,16 @@ impl<What> IntoFuture for Change<What> {
             return Box::pin(async move { write_fenced(backend, write?, *fences, deadline).await });
         }
         Box::pin(async move {
-            let running = backend.run(operation_of(write?, backend.durability())?, deadline);
-            match running.await? {
-                Answer::Receipt(receipt) => Ok(receipt),
-                other => Err(unexpected_answer(&other)),
+            let write = write?;
+            let key_keeping_ttl = matches!(write.action, Action::PutKeepingTtl(_)).then(|| write.key.clone());
+            let running = backend.run(operation_of(write, backend.durability())?, deadline);
+            match (running.await, key_keeping_ttl) {
+                (Ok(Answer::Receipt(receipt)), _) => Ok(receipt),
+                (Ok(other), _) => Err(unexpected_answer(&other)),
+                (Err(error), Some(key)) if error.kind() == ErrorKind::Conflict && error.current().is_none() => {
+                    Err(Error::of_absent_key(key.as_bytes()).with_outcome(error.outcome()))
+                }
+                (Err(error), _) => Err(error),
             }
         })
     }

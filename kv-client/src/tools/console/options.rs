@@ -137,6 +137,12 @@ pub struct Incr {
     /// The amount to add, which may be negative
     #[arg(default_value = "1", allow_negative_numbers = true, value_parser = summand)]
     pub by: i64,
+    /// Fail if a decrement would take the counter below this number
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = summand)]
+    pub at_least: Option<i64>,
+    /// Fail if an increment would take the counter above this number
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = summand)]
+    pub at_most: Option<i64>,
     /// Time to live if the key is created; an existing key keeps its current one
     #[arg(long, value_name = "DURATION", value_parser = super::ttl)]
     pub ttl: Option<Duration>,
@@ -148,15 +154,21 @@ impl Incr {
     /// # Errors
     /// Returns any error from [`Client::increment`].
     pub async fn run(&self, client: &Client) -> Result<i64> {
-        let increment = client.increment(self.key.as_encoded_bytes(), self.by);
-        match self.ttl {
-            Some(ttl) => increment.ttl(ttl).await,
-            None => increment.await,
+        let mut increment = client.increment(self.key.as_encoded_bytes(), self.by);
+        if let Some(minimum) = self.at_least {
+            increment = increment.at_least(minimum);
         }
+        if let Some(maximum) = self.at_most {
+            increment = increment.at_most(maximum);
+        }
+        if let Some(ttl) = self.ttl {
+            increment = increment.ttl(ttl);
+        }
+        increment.await
     }
 }
 
-/// Parses the amount to add to a counter.
+/// Parses the amount to add to a counter, or one of the counter's bounds.
 pub fn summand(text: &str) -> std::result::Result<i64, String> {
     let advice = |_| "write a whole number that fits into 64 bits, without separators, as in 1000 or -5".to_owned();
     text.trim().parse().map_err(advice)

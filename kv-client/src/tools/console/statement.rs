@@ -6,14 +6,19 @@
 //! get KEY
 //! put KEY VALUE [--ttl DURATION | --keep-ttl]
 //! del KEY
-//! incr KEY BY
+//! incr KEY BY [--at-least N] [--at-most N]
 //! ```
 
 use std::time::Duration;
 
-use kv_core::types::{Key, Value};
+use kv_core::{
+    command::Increment,
+    counter::Bounds,
+    types::{Key, Value},
+};
 
 use super::{
+    options::summand,
     shown,
     words::{self, Word},
 };
@@ -29,7 +34,7 @@ pub const FORMS: [&str; 6] = [
     "get KEY",
     "put KEY VALUE [--ttl DURATION | --keep-ttl]",
     "del KEY",
-    "incr KEY BY",
+    "incr KEY BY [--at-least N] [--at-most N]",
 ];
 
 /// One statement of a transaction: a key and the operation to perform on it.
@@ -48,12 +53,12 @@ pub enum Verb {
     Get,
     /// Writes a value, with an optional time to live.
     Put(Vec<u8>, Option<Duration>),
-    /// Writes a value, keeping the key's existing expiry time.
+    /// Writes a value, keeping the key's existing expiry time. The key must exist.
     PutKeepingTtl(Vec<u8>),
     /// Deletes the key.
     Delete,
-    /// Adds this amount to the counter stored in the key.
-    Increment(i64),
+    /// Adds this amount to the counter stored in the key, unless the result would violate the bounds.
+    Increment(i64, Bounds),
 }
 
 impl Statement {
@@ -83,7 +88,8 @@ impl Statement {
         let name = shown(&first.bytes[..first.bytes.len().min(32)]);
         let form = form(&name)?;
 
-        let ttl = if form.starts_with("put") { take_ttl(&mut words)? } else { None };
+        let ttl = if form.starts_with("put") { take_option(&mut words, "--ttl", "30s", super::ttl)? } else { None };
+        let bounds = if form.starts_with("incr") { take_bounds(&mut words)? } else { Bounds::NONE };
         let is_keep = |word: &mut Word| form.starts_with("put") && word.bare() == Some("--keep-ttl");
         let keeps = words.extract_if(.., is_keep).count() > 0;
         if keeps && ttl.is_some() {
@@ -114,7 +120,7 @@ impl Statement {
             Some("get") => Verb::Get,
             Some("put") if keeps => Verb::PutKeepingTtl(last),
             Some("put") => Verb::Put(last, ttl),
-            Some("incr") => Verb::Increment(super::options::summand(&shown(&last))?),
+            Some("incr") => Verb::Increment(summand(&shown(&last))?, bounds),
             _ => Verb::Delete,
         };
         Self::new(key, verb).map(Some)
@@ -149,19 +155,31 @@ pub fn form(name: &str) -> Result<&'static str, String> {
     })
 }
 
-/// Removes a `--ttl D` or `--ttl=D` option from `words`, and returns its duration.
-fn take_ttl(words: &mut Vec<Word>) -> Result<Option<Duration>, String> {
-    let is_ttl = |word: &Word| word.bare().is_some_and(|word| word == "--ttl" || word.starts_with("--ttl="));
-    let Some(at) = words.iter().position(is_ttl) else { return Ok(None) };
-    let time = match words.remove(at).bytes.strip_prefix(b"--ttl=") {
-        Some(time) => shown(time),
+/// Removes the option `name` from `words`, and parses its value. The value follows the name after a space or an `=`.
+/// `example` is a valid value, for error messages.
+fn take_option<T>(
+    words: &mut Vec<Word>,
+    name: &str,
+    example: &str,
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<Option<T>, String> {
+    let is_option = |word: &Word| word.bare().is_some_and(|word| word.split('=').next() == Some(name));
+    let Some(at) = words.iter().position(is_option) else { return Ok(None) };
+    let value = match words.remove(at).bytes.get(name.len() + 1..) {
+        Some(value) => shown(value),
         None if at < words.len() => shown(&words.remove(at).bytes),
-        None => return Err("a time must follow --ttl, as in --ttl 30s".to_owned()),
+        None => return Err(format!("a value must follow {name}, as in {name} {example}")),
     };
-    if words.iter().any(is_ttl) {
-        return Err("--ttl is given twice; remove one".to_owned());
+    if words.iter().any(is_option) {
+        return Err(format!("{name} is given twice; remove one"));
     }
-    super::ttl(&time).map(Some).map_err(|why| format!("--ttl {time}: {why}"))
+    parse(&value).map(Some).map_err(|why| format!("{name} {value}: {why}"))
+}
+
+fn take_bounds(words: &mut Vec<Word>) -> Result<Bounds, String> {
+    let at_least = take_option(words, "--at-least", "0", summand)?;
+    let at_most = take_option(words, "--at-most", "100", summand)?;
+    Bounds::new(at_least, at_most).map_err(|error| error.message().to_owned())
 }
 
 fn revision(word: &[u8]) -> Result<Revision, String> {
@@ -186,7 +204,9 @@ pub fn transaction(statements: &[Statement]) -> Transaction {
             Verb::Put(value, Some(ttl)) => transaction.put_with_ttl(key, value.clone(), *ttl),
             Verb::PutKeepingTtl(value) => transaction.put_keeping_ttl(key, value.clone()),
             Verb::Delete => transaction.delete(key),
-            Verb::Increment(by) => transaction.increment(key, *by),
+            Verb::Increment(by, bounds) => {
+                transaction.add_increment(Ok(Increment { key: statement.key.clone(), by: *by, bounds: *bounds }))
+            }
         }
     })
 }
@@ -224,7 +244,7 @@ impl Done<'_> {
 pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec<Done<'a>> {
     let mut revisions = committed.revisions.iter().copied();
     let mut reads = committed.reads.iter().flatten();
-    let is_increment = |statement: &&Statement| matches!(statement.verb, Verb::Increment(_));
+    let is_increment = |statement: &&Statement| matches!(statement.verb, Verb::Increment(..));
     // The revisions of increments come last in `committed.revisions`.
     let mut counted = revisions.clone().rev().take(statements.iter().filter(is_increment).count()).rev();
     let done = |statement: &'a Statement| {
@@ -232,7 +252,7 @@ pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec
             Verb::Require(_) => return None,
             Verb::Put(..) | Verb::PutKeepingTtl(_) => ("put", revisions.next(), None),
             Verb::Delete => ("del", revisions.next(), None),
-            Verb::Increment(_) => ("incr", counted.next(), None),
+            Verb::Increment(..) => ("incr", counted.next(), None),
             Verb::Get => match reads.next() {
                 Some(Some(Entry { revision, value })) => ("get", Some(*revision), Some(&value[..])),
                 Some(None) => ("get", Some(Revision(0)), None),
@@ -263,6 +283,8 @@ mod tests {
             ("put k v --keep-ttl", Verb::PutKeepingTtl(b"v".to_vec())),
             ("put k '--keep-ttl'", put(b"--keep-ttl", None)),
             ("put k -5", put(b"-5", None)),
+            ("incr k -5", Verb::Increment(-5, Bounds::NONE)),
+            ("incr k -5 --at-least -9 --at-most=9", Verb::Increment(-5, Bounds::new(Some(-9), Some(9)).unwrap())),
             ("put k '--ttl'", put(b"--ttl", None)),
             ("put k \"a \\xff;\" --ttl 1m30s", put(b"a \xff;", Some(90))),
             ("put --ttl=90 k ''", put(b"", Some(90))),
@@ -287,12 +309,17 @@ mod tests {
             ("put k v;", "ends with ;"),
             ("put k v --tll 5", "--tll is not an option"),
             ("put k --ttl 5", "a word is missing"),
-            ("put k v --ttl", "a time must follow"),
+            ("put k v --ttl", "a value must follow --ttl, as in --ttl 30s"),
             ("put k v --ttl 0", "--ttl 0: "),
             ("put k v --ttl 1 --ttl 2", "twice"),
             ("put k v --ttl 1 --keep-ttl", "both"),
             ("del k --keep-ttl", "--keep-ttl is not an option"),
             ("del k --ttl 5", "--ttl is not an option"),
+            ("incr k 1 --at-most", "a value must follow --at-most"),
+            ("incr k 1 --at-most many", "--at-most many: "),
+            ("incr k --at-most 1", "a word is missing"),
+            ("incr k 1 --at-least 2 --at-most 1", "lower bound"),
+            ("put k 1 --at-least 0", "--at-least is not an option"),
             ("require k paid", "not its value"),
             ("require k -1", "not a revision"),
             ("get ''", "key"),

@@ -106,6 +106,30 @@ fn keys_expire_and_counters_count() {
 }
 
 #[test]
+fn a_violated_bound_or_an_absent_key_exits_with_4() {
+    let cluster = Cluster::start();
+    let txn = |input: &str| cluster.run(&words("txn"), input.as_bytes());
+    assert_eq!(cluster.ok("incr n -2 --at-least -2 --at-most 5"), "-2\n");
+    cluster.kv("incr n -1 --at-least -2").fails(4, "\"n\"");
+    cluster.kv("incr n --at-least 2 --at-most 1").fails(2, "lower bound");
+    let rejected = cluster.kv("incr n 8 --at-most=5 -o json");
+    rejected.fails(4, "nothing was written");
+    assert_eq!(json(&rejected.out), json(r#"{"key":"n","counter":-2}"#));
+
+    let revision = json(&cluster.ok("get n -o json"))["revision"].clone();
+    txn(&format!("require n {revision}\nput a 1\nincr n -1 --at-least 0")).fails(4, "The write is in line 3");
+    let rejected = cluster.run(&words("txn -o json"), br#"[{"op":"incr","key":"n","by":3,"at_most":0}]"#);
+    rejected.fails(4, "element 1");
+    assert_eq!(json(&rejected.out), json(r#"{"key":"n","counter":-2}"#));
+    txn(r#"{"op":"get","key":"n","at_least":0}"#).fails(2, "\"at_least\" belongs");
+    txn("incr n 2 --at-most 0").ok();
+
+    cluster.kv("put session v --keep-ttl").fails(4, "absent");
+    txn("put a 1\nput session v --keep-ttl").fails(4, "The write is in line 2");
+    assert_eq!(cluster.ok("scan"), "n\t0\n");
+}
+
+#[test]
 fn a_transaction_is_atomic() {
     let cluster = Cluster::start();
     let txn = |input: &str| cluster.run(&words("txn"), input.as_bytes());

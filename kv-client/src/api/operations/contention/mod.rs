@@ -37,6 +37,10 @@ const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// Number of conflicts that an update retries without a backoff, as long as no other call of its client wants the key.
 const IMMEDIATE_RETRIES: u32 = 2;
 
+/// Number of losses that the readers of a key may cause before its writer gets through. Up to this number, a queue's
+/// backoff stays short, so that the retry arrives while the shard still reserves the key for the writer.
+const READER_ABORTS_MAX: u32 = 2;
+
 /// A closure counts as slow if it takes longer than this many commits.
 const SLOW_CLOSURE_COMMITS: u32 = 4;
 
@@ -170,6 +174,7 @@ impl<'a> Contender<'a> {
         }
 
         let backoff = match self.ticket.as_ref().and_then(|ticket| ticket.record_loss(contended)) {
+            Some(queue_losses @ ..=READER_ABORTS_MAX) => self.budget.backoff(queue_losses, ABORT_BACKOFF_MAX),
             Some(queue_losses) => self.budget.backoff(queue_losses, QUEUE_BACKOFF_MAX),
             None => {
                 // Only an outside writer is in the way, so don't hold up the writers of the call's other keys.

@@ -12,6 +12,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     future::IntoFuture,
+    ops::RangeBounds,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -19,14 +20,13 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kv_core::{
-    command::{Lifetime, transaction::TRANSACTION_KEYS_MAX},
+    command::{Increment, Lifetime, transaction::TRANSACTION_KEYS_MAX},
     counter::{self, IncrementError},
-    error::Error as CoreError,
     types::Key,
 };
 use tokio::time::Instant;
 
-use super::{Transaction, contender, mutation};
+use super::{Transaction, contender, increment, mutation};
 use crate::{
     api::{
         backend::Backend,
@@ -145,16 +145,32 @@ async fn try_commit(
 }
 
 /// Returns whether a commit failed because of a concurrent write, so that a retry could succeed. Conflicts caused by a
-/// lost lock or a lost message delivery don't count, because they are permanent.
+/// lost lock or a lost message delivery don't count, because they are permanent. Nor does a rejected write, which is
+/// only reported if the closure's reads are still valid.
 fn is_write_conflict(error: &Error, commit: &Transaction) -> bool {
     let is_its_key = |(lock, _): &(Key, Revision)| error.key() == Some(lock.as_bytes());
     (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied)
+        && !error.is_rejected_write()
         && !commit.locks().any(is_its_key)
         && !commit.topic.iter().any(|part| part.has_caused(error))
 }
 
-fn sum(value: Option<&Bytes>, by: i64) -> Result<Bytes> {
-    Ok(counter::add(value.map(|value| &value[..]), by, Default::default()).map_err(CoreError::from)?.to_string().into())
+/// Applies `increment` to a counter whose value the attempt already knows.
+fn sum(value: Option<&Bytes>, increment: &Increment) -> Result<Bytes> {
+    match counter::add(value.map(|value| &value[..]), increment.by, increment.bounds) {
+        Ok(sum) => Ok(sum.to_string().into()),
+        Err(reason) => Err(Error::of_increment(increment.key.as_bytes(), reason)),
+    }
+}
+
+/// Returns the net amount of two increments of one key. Fails if their bounds differ, since one would be ignored.
+fn net_amount(earlier: &Increment, later: &Increment) -> Result<i64> {
+    let key = later.key.as_bytes();
+    if earlier.bounds != later.bounds {
+        let message = "the transaction increments it twice with different bounds; use the same bounds for both";
+        return Err(Error::not_applied(ErrorKind::Invalid, message).for_rejected_write(key));
+    }
+    earlier.by.checked_add(later.by).ok_or_else(|| Error::of_increment(key, IncrementError::Overflow))
 }
 
 fn time_left(deadline: Instant) -> Duration {
@@ -205,14 +221,15 @@ impl Txn {
     /// key, returns the written value with revision 0.
     ///
     /// # Errors
-    /// Fails with `Invalid` if the attempt reads more than 128 keys. Other errors are the same as for
-    /// [`Client::get`](crate::Client::get).
+    /// Fails with `Invalid` if the attempt reads more than 128 keys. If the attempt already incremented the key and
+    /// that increment can't be applied, fails with the error that the commit would return. Other errors are the same
+    /// as for [`Client::get`](crate::Client::get).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = key_of(key.as_ref())?;
         let entry = self.read(key.clone()).await?;
-        let by = lock(&self.state).commit.steps.increments.iter().find(|one| one.key == key).map(|one| one.by);
-        let Some(by) = by else { return Ok(entry) };
-        Ok(Some(Entry { value: sum(entry.as_ref().map(|entry| &entry.value), by)?, revision: Revision(0) }))
+        let state = lock(&self.state);
+        let Some(increment) = state.buffered_increment(key.as_bytes()) else { return Ok(entry) };
+        Ok(Some(Entry { value: sum(entry.as_ref().map(|entry| &entry.value), increment)?, revision: Revision(0) }))
     }
 
     async fn read(&self, key: Key) -> Result<Option<Entry>> {
@@ -242,11 +259,12 @@ impl Txn {
 
     /// Writes a key without changing its expiry time, like [`Put::keep_ttl`](crate::Put::keep_ttl). If this attempt
     /// already wrote the key, the expiry set by that earlier write is kept.
+    ///
+    /// If the key is absent, or this attempt deleted it, the transaction fails with `Conflict`. An earlier increment
+    /// only counts as creating the key if the attempt has also read the key.
     pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
-        let earlier =
-            lock(&self.state).commit.steps.mutations.iter().find(|one| one.key.as_bytes() == key.as_ref()).cloned();
-        let lifetime = earlier.map_or(Lifetime::Kept, |earlier| earlier.put.unwrap_or_default().1);
-        self.write(key.as_ref(), Some((value.into(), Ok(lifetime))));
+        let lifetime = lock(&self.state).lifetime_to_keep(key.as_ref());
+        self.write(key.as_ref(), Some((value.into(), lifetime)));
     }
 
     /// Deletes a key when the transaction commits.
@@ -257,21 +275,35 @@ impl Txn {
     /// Adds `by` to a counter without reading it, so concurrent writes to the counter never cause the closure to be
     /// rerun. See [`Transaction::increment`].
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) {
-        let key = key.as_ref();
+        self.increment_within(key, by, ..);
+    }
+
+    /// Adds `by` to a counter without reading it, unless the result would be outside `bounds`. See
+    /// [`Transaction::increment_within`]. A violated bound fails the transaction with `Conflict`. The closure is only
+    /// rerun if a key that it read has changed.
+    ///
+    /// If the attempt writes the key more than once:
+    ///
+    /// * Several increments must have the same bounds, which apply to their net amount. Otherwise the transaction fails
+    ///   with `Invalid`.
+    /// * An increment after a put or delete is checked against the value that was written.
+    /// * Before a put or delete replaces a bounded increment, the attempt must [`get`](Self::get) the key, so that the
+    ///   bounds can still be checked. Otherwise the transaction fails with `Invalid`.
+    pub fn increment_within(&self, key: impl AsRef<[u8]>, by: i64, bounds: impl RangeBounds<i64>) {
+        let increment = increment(key.as_ref(), by, bounds);
         self.change(|mut commit| {
+            let Ok(later) = &increment else { return commit.add_increment(increment) };
             let steps = &mut commit.steps;
-            if let Some(at) = steps.mutations.iter().position(|earlier| earlier.key.as_bytes() == key) {
+            if let Some(at) = steps.mutations.iter().position(|earlier| earlier.key == later.key) {
                 let (value, lifetime) = steps.mutations.remove(at).put.unzip();
-                let value = sum(value.as_ref().map(|value| value.as_bytes()), by);
-                commit.write(value.and_then(|value| mutation(key, Some((value, Ok(lifetime.unwrap_or_default()))))))
-            } else if let Some(at) = steps.increments.iter().position(|earlier| earlier.key.as_bytes() == key) {
-                let by = steps.increments[at]
-                    .by
-                    .checked_add(by)
-                    .ok_or_else(|| CoreError::from(IncrementError::Overflow).into());
+                let value = sum(value.as_ref().map(|value| value.as_bytes()), later);
+                let put = value.map(|value| (value, Ok(lifetime.unwrap_or_default())));
+                commit.write(put.and_then(|put| mutation(later.key.as_bytes(), Some(put))))
+            } else if let Some(at) = steps.increments.iter().position(|earlier| earlier.key == later.key) {
+                let by = net_amount(&steps.increments[at], later);
                 commit.with(by, |steps, by| steps.increments[at].by = by)
             } else {
-                commit.increment(key, by)
+                commit.add_increment(increment)
             }
         });
     }
@@ -282,12 +314,13 @@ impl Txn {
     }
 
     fn write(&self, key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) {
+        let checked = lock(&self.state).check_replaced_increment(key);
         self.change(|mut commit| {
             commit.steps.increments.retain(|earlier| earlier.key.as_bytes() != key);
             // Bound the buffered writes: one write over the limit is enough to get the commit rejected.
             commit.steps.mutations.retain(|earlier| earlier.key.as_bytes() != key);
             commit.steps.mutations.truncate(TRANSACTION_KEYS_MAX);
-            commit.write(mutation(key, put))
+            commit.write(checked.and_then(|()| mutation(key, put)))
         });
     }
 
@@ -298,6 +331,35 @@ impl Txn {
 }
 
 impl TxnState {
+    fn buffered_increment(&self, key: &[u8]) -> Option<&Increment> {
+        self.commit.steps.increments.iter().find(|increment| increment.key.as_bytes() == key)
+    }
+
+    /// Checks the bounds of a buffered increment that a put or delete of `key` is about to replace. The shard will
+    /// never see that increment.
+    fn check_replaced_increment(&self, key: &[u8]) -> Result<()> {
+        let Some(increment) = self.buffered_increment(key).filter(|increment| increment.bounds.is_set()) else {
+            return Ok(());
+        };
+        let Some(entry) = self.reads.get(&increment.key) else {
+            let message = "the write replaces an increment whose bounds were not checked; get the key first";
+            return Err(Error::not_applied(ErrorKind::Invalid, message).for_rejected_write(key));
+        };
+        sum(entry.as_ref().map(|entry| &entry.value), increment).map(drop)
+    }
+
+    /// Returns the lifetime for a put that keeps the expiry time of `key`, given the attempt's earlier writes.
+    fn lifetime_to_keep(&self, key: &[u8]) -> Result<Lifetime> {
+        if let Some(earlier) = self.commit.steps.mutations.iter().find(|earlier| earlier.key.as_bytes() == key) {
+            return earlier.put.as_ref().map(|(_, lifetime)| *lifetime).ok_or_else(|| Error::of_absent_key(key));
+        }
+        match self.buffered_increment(key).and_then(|increment| self.reads.get(&increment.key)) {
+            // The increment creates the key, without an expiry time.
+            Some(None) => Ok(Lifetime::Forever),
+            _ => Ok(Lifetime::Kept),
+        }
+    }
+
     fn cached_entry(&self, key: &Key) -> Option<Option<Entry>> {
         let Some(written) = self.commit.steps.mutations.iter().find(|mutation| mutation.key == *key) else {
             return self.reads.get(key).cloned();

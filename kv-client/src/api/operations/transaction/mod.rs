@@ -7,11 +7,19 @@
 pub(crate) mod interactive;
 pub(crate) mod topic_step;
 
-use std::{fmt, future::IntoFuture, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    future::IntoFuture,
+    ops::{Bound, RangeBounds},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kv_core::{
-    command::{self, Lifetime, Mutation, Transacted},
+    command::{self, Increment, Lifetime, Mutation, Transacted},
+    counter::Bounds,
+    error::Error as CoreError,
     ring,
     topic::TopicResult,
     types::{Key, Value},
@@ -39,7 +47,8 @@ use crate::{
 ///
 /// The keys can be in any shards. If they share a hash tag, as `{user7}.name` and `{user7}.mail` do, they are in one
 /// shard, and the transaction needs one fsync, like a put. A transaction across shards needs two sequential fsyncs, and
-/// locks all keys outside its *primary shard*, even those that it only reads.
+/// locks all keys outside its *primary shard*. Transactions that only read a key, require its revision or use it as a
+/// fence share its lock, and so run concurrently. Below cluster feature level 6, they abort each other instead.
 ///
 /// The primary shard is the one that decides whether the transaction commits. If the transaction uses a topic
 /// partition, that partition's shard is the primary. Otherwise it is the shard of the first increment, write,
@@ -48,7 +57,7 @@ use crate::{
 /// When transactions contend for a key:
 ///
 /// * A write that is waiting for the key's lock has priority over later transactions with a different primary shard.
-/// * A read-only transaction is delayed for a second if it blocked the key's writers twice, 50 to 500 ms apart.
+/// * Once readers of a key have blocked a writer, new readers wait until it has written, or for up to half a second.
 /// * Releasing the lock of an abandoned transaction takes two fsyncs.
 #[derive(Clone, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
@@ -59,7 +68,8 @@ pub struct Transaction {
     fences: Vec<usize>,
     claims: Vec<Arc<Claim>>,
     topic: Option<Arc<dyn TopicStep>>,
-    /// The error for the first invalid argument passed to the builder. It is returned when the transaction is executed.
+    /// The error for the first invalid argument passed to the builder, or for the first write of a closure that was
+    /// rejected locally. It is returned when the transaction is executed.
     invalid: Option<Error>,
 }
 
@@ -114,7 +124,8 @@ impl Transaction {
         self.write(mutation(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For)))))
     }
 
-    /// Writes `key` without changing its expiry time, like [`Put::keep_ttl`](crate::Put::keep_ttl).
+    /// Writes `key` without changing its expiry time, like [`Put::keep_ttl`](crate::Put::keep_ttl). If the key is
+    /// absent, the whole transaction fails with `Conflict`.
     pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
         self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Kept)))))
     }
@@ -131,9 +142,31 @@ impl Transaction {
     /// The first counter that a transaction increments is not locked, so any number of transactions can increment it
     /// concurrently. The exception is a transaction that also publishes or acknowledges topic messages.
     pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
-        self.with(key_of(key.as_ref()), |steps, key| {
-            steps.increments.push(command::Increment { key, by, bounds: Default::default() })
-        })
+        self.increment_within(key, by, ..)
+    }
+
+    /// Adds `by` to a counter like [`increment`](Self::increment), unless the result would be outside `bounds`. In that
+    /// case the whole transaction fails with `Conflict`, and [`Error::key`] and [`Error::counter`] return the counter's
+    /// key and value. An unmet requirement or a lost fence is reported in preference to a violated bound.
+    ///
+    /// The ends of the range work like [`at_least`](crate::Increment::at_least) and
+    /// [`at_most`](crate::Increment::at_most), so only the end that the counter moves towards is checked. An empty
+    /// range fails with `Invalid`. If the transaction has several counters, add the busiest one first.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// use kv_client::Transaction;
+    ///
+    /// let buy = |order: &str| Transaction::new().increment_within("stock", -1, 0..).put(order, "paid");
+    /// client.put("stock", "1").await?;
+    /// client.transact(buy("order/1")).await?;
+    /// assert_eq!(client.transact(buy("order/2")).await.unwrap_err().counter(), Some(0));
+    /// assert_eq!(client.get("order/2").await?, None);
+    /// # Ok(()) }
+    /// ```
+    pub fn increment_within(self, key: impl AsRef<[u8]>, by: i64, bounds: impl RangeBounds<i64>) -> Self {
+        self.add_increment(increment(key.as_ref(), by, bounds))
     }
 
     pub(crate) fn on_topic(mut self, step: Result<impl TopicStep>) -> Self {
@@ -154,6 +187,10 @@ impl Transaction {
 
     fn write(self, mutation: Result<Mutation>) -> Self {
         self.with(mutation, |steps, mutation| steps.mutations.push(mutation))
+    }
+
+    pub(crate) fn add_increment(self, increment: Result<Increment>) -> Self {
+        self.with(increment, |steps, increment| steps.increments.push(increment))
     }
 
     fn with<T>(mut self, step: Result<T>, add: impl FnOnce(&mut command::Transaction, T)) -> Self {
@@ -194,19 +231,24 @@ impl Transaction {
     /// with such a key, only one can commit.
     fn read_modify_write_keys(&self) -> Vec<Bytes> {
         let steps = &self.steps;
-        let is_changed = |(key, revision): &&(Key, Revision)| {
-            // Deleting an absent key doesn't change its revision.
-            let changes_it = |write: &Mutation| write.key == *key && (write.put.is_some() || *revision != Revision(0));
-            steps.mutations.iter().any(changes_it) || steps.increments.iter().any(|increment| increment.key == *key)
+        let is_changed = |(key, _): &&(Key, Revision)| {
+            steps.mutations.iter().any(|write| write.key == *key && self.may_change_key(write))
+                || steps.increments.iter().any(|increment| increment.key == *key)
         };
         steps.requirements.iter().filter(is_changed).map(|(key, _)| key.as_bytes().clone()).collect()
     }
 
-    /// Returns the keys that the transaction puts or deletes outside its primary shard. It has to lock these keys, so
-    /// concurrent transactions that write one of them abort each other.
+    /// Returns `false` if `write` deletes a key that the transaction requires to be absent, which amounts to a read.
+    fn may_change_key(&self, write: &Mutation) -> bool {
+        let requires_absence = |(key, revision): &(Key, Revision)| *key == write.key && *revision == Revision(0);
+        write.put.is_some() || !self.steps.requirements.iter().any(requires_absence)
+    }
+
+    /// Returns the keys that the transaction puts or deletes outside its primary shard. It has to lock these keys
+    /// exclusively, so concurrent transactions that write one of them abort each other.
     fn locked_write_keys<Shard: PartialEq>(&self, shard_of: impl Fn(&Key) -> Shard) -> Vec<Bytes> {
         let Some(primary) = self.steps.written_keys().next().map(&shard_of) else { return Vec::new() };
-        let keys = self.steps.mutations.iter().map(|mutation| &mutation.key);
+        let keys = self.steps.mutations.iter().filter(|write| self.may_change_key(write)).map(|write| &write.key);
         keys.filter(|key| shard_of(key) != primary).map(|key| key.as_bytes().clone()).collect()
     }
 
@@ -245,18 +287,46 @@ impl Transaction {
     /// Makes one attempt to commit the transaction, and records it in `contender`. Returns `None` if the cluster
     /// aborted the transaction.
     async fn attempt(&self, backend: &Backend, contender: &mut Contender<'_>) -> Result<Option<Committed>> {
-        if let Some(error) = &self.invalid {
-            return Err(error.clone());
+        let began = Instant::now();
+        let deadline = contender.budget.deadline;
+        let mut sent = self.send(backend, deadline).await;
+
+        // An unmet requirement takes precedence over a rejected write, which a closure may have based on stale reads.
+        if let Some(check) = sent.as_ref().err().and_then(|error| self.unchecked_requirements(error)) {
+            sent = match check.send(backend, deadline).await {
+                Ok(Some(_met)) => sent,
+                failed => failed,
+            };
+        }
+        contender.after_write(began, matches!(sent, Ok(Some(_))));
+        sent
+    }
+
+    /// If `error` rejected one of the writes before all requirements were checked, returns a transaction that only
+    /// checks the requirements. Each shard checks its own requirements before its writes, and the primary shard goes
+    /// last.
+    fn unchecked_requirements(&self, error: &Error) -> Option<Self> {
+        if !error.is_rejected_write() || self.steps.requirements.is_empty() {
+            return None;
         }
 
-        let began = Instant::now();
-        let sent = self.send(backend, contender.budget.deadline).await;
-        contender.after_write(began, matches!(sent, Ok(Some(_))));
-        sent.map_err(|error| if self.is_read_only() { error.with_outcome(Outcome::NotApplied) } else { error })
+        let first_key = self.steps.keys().next().map(|key| &key.as_bytes()[..]);
+        let is_from_primary = self.topic.is_none() && first_key == error.key();
+        let were_checked = self.invalid.is_none() && (is_from_primary || !self.steps.is_spread());
+        (!were_checked).then(|| Self {
+            steps: command::Transaction { requirements: self.steps.requirements.clone(), ..Default::default() },
+            fences: self.fences.clone(),
+            claims: self.claims.clone(),
+            ..Self::default()
+        })
     }
 
     /// Sends the transaction to the cluster. Returns `None` if the cluster aborted it.
     async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
+        if let Some(error) = &self.invalid {
+            return Err(error.clone());
+        }
+
         let backend = backend.with_claims(&self.claims);
         let mut full = Vec::new();
         loop {
@@ -267,7 +337,10 @@ impl Transaction {
             steps.check()?;
 
             let left = deadline.saturating_duration_since(Instant::now());
-            return match backend.run(Operation::Transact(steps), Some(left)).await? {
+            let answer = backend.run(Operation::Transact(steps), Some(left)).await;
+            let answer = answer
+                .map_err(|error| if self.is_read_only() { error.with_outcome(Outcome::NotApplied) } else { error })?;
+            return match answer {
                 Answer::Transacted(Transacted::Committed { revisions, reads, topic }) => {
                     let reads = reads.map(|reads| reads.into_iter().map(|read| read.map(Entry::of)).collect());
                     let published =
@@ -282,7 +355,10 @@ impl Transaction {
                 Answer::Transacted(Transacted::Unmet { requirement, current }) => {
                     Err(self.unmet_requirement_error(requirement, current))
                 }
-                Answer::Transacted(Transacted::Rejected(write)) => Err(kv_core::error::Error::from(write).into()),
+                Answer::Transacted(Transacted::Rejected(write)) => {
+                    let key = write.key(&self.steps).ok_or_else(|| unexpected_answer(&answer))?;
+                    Err(Error::from(CoreError::from(write)).for_rejected_write(key.as_bytes()))
+                }
                 Answer::Transacted(Transacted::Aborted) => Ok(None),
                 other => Err(unexpected_answer(&other)),
             };
@@ -293,6 +369,19 @@ impl Transaction {
 /// Creates the retry state for a transaction that starts now. Uses the client's default if `deadline` is `None`.
 fn contender(backend: &Backend, deadline: Option<Duration>) -> Contender<'_> {
     Contender::new(backend.key_queues(), deadline.unwrap_or(backend.deadline()), "the transaction's keys")
+}
+
+/// Builds an increment, and converts `range` to inclusive bounds.
+fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>) -> Result<Increment> {
+    let inclusive = |bound: Bound<&i64>, inwards: i64| match bound {
+        Bound::Unbounded => Ok(None),
+        Bound::Included(limit) => Ok(Some(*limit)),
+        Bound::Excluded(limit) => limit.checked_add(inwards).map(Some).ok_or_else(|| {
+            Error::not_applied(ErrorKind::Invalid, "the counter's range is empty; allow at least one value")
+        }),
+    };
+    let bounds = Bounds::new(inclusive(range.start_bound(), 1)?, inclusive(range.end_bound(), -1)?)?;
+    Ok(Increment { key: key_of(key)?, by, bounds })
 }
 
 fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutation> {
@@ -359,5 +448,19 @@ mod tests {
         assert_eq!(locked(writes.clone()), ["b1", "c1"]);
         assert_eq!(locked(writes.increment("b2", 1).increment("e1", 1)), ["a1", "a2", "c1"]);
         assert!(locked(Transaction::new().get("a1").get("b1")).is_empty());
+        assert!(locked(Transaction::new().put("a1", "").require_absent("b1").delete("b1")).is_empty());
+    }
+
+    #[tokio::test]
+    async fn requirements_are_checked_again_unless_the_primary_shard_rejected_the_write() {
+        let topic = crate::testing::MemoryKv::new().client().topic("orders");
+        let transaction = Transaction::new().require_absent("order").increment("stock", -1).increment("quota", 1);
+        let checks_again = |transaction: &Transaction, key: &[u8]| {
+            let error = Error::of_increment(key, kv_core::counter::IncrementError::OutOfBounds { value: 0 });
+            transaction.unchecked_requirements(&error).is_some()
+        };
+        assert!(!checks_again(&transaction, b"stock"));
+        assert!(checks_again(&transaction, b"quota"));
+        assert!(checks_again(&transaction.publish(&topic, "sold"), b"stock"), "the topic's shard is the primary");
     }
 }

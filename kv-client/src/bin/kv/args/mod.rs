@@ -88,7 +88,10 @@ pub(crate) enum Command {
     #[command(examples = &["kv ttl session/7", "kv ttl session/7 --set 1h"])]
     Ttl(options::Ttl),
     /// Increment or decrement a counter
-    #[command(examples = &["kv incr visits", "kv incr stock/42 -5"])]
+    ///
+    /// If the result would violate a bound, nothing changes and the exit code is 4. Only the bound that the counter
+    /// moves towards applies, and an amount of 0 checks both.
+    #[command(examples = &["kv incr visits", "kv incr stock/42 -5 --at-least 0"])]
     Incr(options::Incr),
     /// Check, read and write several keys in one transaction
     ///

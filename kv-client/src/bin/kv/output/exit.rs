@@ -149,6 +149,9 @@ fn advice(error: &Error) -> &'static str {
             "Try again, or allow more time with --timeout. `kv status` shows whether a shard has no leader."
         }
         ErrorKind::SessionExpired => "Try again.",
+        ErrorKind::Conflict if error.counter().is_some() => {
+            "Use a smaller amount, or retry once the counter has changed."
+        }
         ErrorKind::Conflict => "Read the key, then decide again.",
         ErrorKind::Invalid => "Correct the request: it can't succeed as it is.",
         // In a batch, nodes return the same error kind for an unknown token and for a missing permission, so cover

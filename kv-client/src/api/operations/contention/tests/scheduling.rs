@@ -6,7 +6,10 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{sleep_until, timeout};
 
 use super::*;
-use crate::{ErrorKind, Outcome, Revision, Transaction};
+use crate::{
+    ErrorKind, Outcome, Revision, Transaction,
+    api::operations::contention::{Contender, Delay, queues::KeyQueues},
+};
 
 const ROUND_TRIP: Duration = Duration::from_millis(2);
 
@@ -252,6 +255,61 @@ async fn readers_counters_and_blind_writes_never_wait() {
     client.delete("a").await.unwrap();
     client.transaction(async |txn| txn.get("a").await.map(|_| txn.delete("a"))).await.unwrap();
     assert_eq!(began.elapsed(), 8 * ROUND_TRIP, "each call took only its round trips");
+}
+
+#[tokio::test(start_paused = true)]
+async fn buyers_who_share_a_bounded_counter_a_read_key_and_a_fence_run_concurrently() {
+    let kv = DistantKv::new(ROUND_TRIP, 1);
+    let client = kv.client();
+    let guard = client.lock("shop.lock").await.unwrap();
+    client.put("stock", "600").await.unwrap();
+    let buy = |buyer: u32| {
+        let guard = &guard;
+        let purchase = client.transaction(move |txn| async move {
+            txn.get("price").await?;
+            txn.fence(guard);
+            txn.increment_within("stock", -1, 0..);
+            txn.put(format!("order/{buyer}"), "paid");
+            Ok(())
+        });
+        purchase.into_future()
+    };
+
+    // Neither an abort nor a change to the shared key may create a queue.
+    kv.state().aborts_left = 100;
+    let change_price = async {
+        sleep(ROUND_TRIP).await;
+        kv.local_client().put("price", "2").await.unwrap();
+    };
+    let began = Instant::now();
+    let (results, ()) = tokio::join!(join_all((0..1_000).map(buy)), change_price);
+
+    assert!(began.elapsed() <= 20 * ROUND_TRIP, "{:?}", began.elapsed());
+    let rejected: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| error.counter()).collect();
+    assert_eq!(rejected, [Some(0); 400]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_that_readers_abort_returns_soon_although_other_calls_queue_behind_it() {
+    for seed in 0..20 {
+        fastrand::seed(seed);
+        let queues = KeyQueues::default();
+        let keys = ["a".into()];
+        let mut writers = [(); 2].map(|()| Contender::new(&queues, millis(60_000), "the key"));
+        for writer in &mut writers {
+            assert!(writer.before_write(&keys).is_none());
+        }
+        let began = Instant::now();
+        sleep(millis(200)).await;
+
+        let [front, behind] = &mut writers;
+        front.after_write(began, false);
+        let first = front.after_abort(&keys);
+        assert!(matches!(behind.after_abort(&keys), Delay::Queue));
+        for delay in [first, front.after_abort(&keys)] {
+            assert!(matches!(delay, Delay::Backoff(backoff) if backoff <= millis(250)), "{delay:?}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

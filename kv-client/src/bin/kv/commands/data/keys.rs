@@ -3,7 +3,7 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt, path::PathBuf, time::Duration};
 
 use kv_client::{
-    Client, Consistency, Durability, Outcome, Previous, Receipt, Revision,
+    Client, Consistency, Durability, Error, Outcome, Previous, Receipt, Revision,
     console::{
         self,
         options::{Incr, Ttl},
@@ -42,7 +42,7 @@ pub(crate) struct Put {
     /// Expire the key after this time, such as 30s, 1h30m or 7d; without this or --keep-ttl, the key never expires
     #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
     pub(crate) ttl: Option<Duration>,
-    /// Keep the key's existing time to live; a new key gets none
+    /// Keep the key's existing time to live; fails if the key does not exist
     #[arg(long, conflicts_with = "ttl")]
     pub(crate) keep_ttl: bool,
     /// Write only if the key does not exist
@@ -191,7 +191,8 @@ pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(),
 
 /// Runs `kv incr`: adds to a counter, and prints its new value.
 pub(crate) async fn incr(client: Client, incr: Incr, output: &Output) -> Result<(), Exit> {
-    let value = incr.run(&client).await.map_err(|error| match error.outcome() {
+    let value = incr.run(&client).await.inspect_err(|error| print_violated_bound(error, output));
+    let value = value.map_err(|error| match error.outcome() {
         Outcome::Unknown => {
             Exit::stopped(error, "The number was added once or not at all. `kv get` shows the counter.")
         }
@@ -200,6 +201,17 @@ pub(crate) async fn incr(client: Client, incr: Incr, output: &Output) -> Result<
     match output.format {
         Format::Json => output.line(json!({ "value": value })),
         Format::Raw | Format::Table => output.line(value),
+    }
+}
+
+/// With `-o json`, prints the key and the unchanged value of a counter whose bound caused `error`. The value is not in
+/// a field named `value`, so that a script can't mistake it for the result of a successful increment.
+pub(super) fn print_violated_bound(error: &Error, output: &Output) {
+    if let (Format::Json, Some(key), Some(counter)) = (output.format, error.key(), error.counter()) {
+        let mut object = json!({ "counter": counter });
+        json_bytes(&mut object, "key", key);
+        // The exit code must report the bound, even if the output is closed.
+        let _printed = output.line(object);
     }
 }
 

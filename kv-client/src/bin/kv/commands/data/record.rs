@@ -26,6 +26,10 @@ pub(crate) struct Record {
     /// The amount to add to a counter. Only the `incr` operation of `kv txn` supports this field, and clears it after
     /// reading it. If it is still set, `Record::ttl` returns an error.
     pub(crate) by: Option<Value>,
+    /// The counter's lower bound. Like `by`, it is only valid in the `incr` operation of `kv txn`.
+    pub(crate) at_least: Option<Value>,
+    /// The counter's upper bound. Like `by`, it is only valid in the `incr` operation of `kv txn`.
+    pub(crate) at_most: Option<Value>,
     key: Option<Value>,
     key64: Option<Value>,
     key_hex: Option<Value>,
@@ -53,13 +57,15 @@ impl Record {
     }
 
     /// Parses the record's time to live, if it has one. Fails if the value is invalid, or if the record still has
-    /// `keep_ttl` or `by` set, since only `kv txn` accepts those fields.
+    /// a field that only `kv txn` accepts, such as `keep_ttl` or `by`.
     pub(crate) fn ttl(&self) -> Result<Option<Duration>, String> {
         if self.keep_ttl == Some(true) {
             return Err("\"keep_ttl\" belongs to a put of `kv txn`".to_owned());
         }
-        if self.by.is_some() {
-            return Err("\"by\" belongs to an incr of `kv txn`".to_owned());
+        for (name, field) in [("by", &self.by), ("at_least", &self.at_least), ("at_most", &self.at_most)] {
+            if field.is_some() {
+                return Err(format!("\"{name}\" belongs to an incr of `kv txn`"));
+            }
         }
         let Some(millis) = number("ttl_ms", self.ttl_ms.as_ref())? else { return Ok(None) };
         Ttl::from_millis(millis).map(|_| Some(Duration::from_millis(millis))).map_err(|error| {

@@ -17,10 +17,12 @@ use kv_client::{
     },
     text,
 };
+use kv_core::counter::Bounds;
 use serde_json::{Deserializer, json};
 
 use super::{
     internal_keys::check_key,
+    keys::print_violated_bound,
     record::{self, NO_VALUE, Record},
 };
 use crate::{
@@ -35,7 +37,7 @@ pub(crate) const STATEMENTS: &str = r#"Write one statement per line. Each get se
   get KEY
   put KEY VALUE [--ttl DURATION | --keep-ttl]
   del KEY
-  incr KEY BY
+  incr KEY BY [--at-least N] [--at-most N]
 
 The keys may be in different shards. # and a space begin a comment.
 'Single quotes' keep text as it is.
@@ -44,7 +46,7 @@ The keys may be in different shards. # and a space begin a comment.
 The same in JSON, one object after the other or in an array:
   {"op":"require","key":"a","revision":7}
   {"op":"put","key":"a","value":"1","ttl_ms":30000}
-  {"op":"incr","key":"n","by":-1}"#;
+  {"op":"incr","key":"n","by":-1,"at_least":0}"#;
 
 /// Maximum size of the input to `kv txn`, in bytes. This fits a 2 MiB transaction with every byte escaped. Larger
 /// inputs are rejected.
@@ -125,7 +127,12 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
     let op = record.op.take().ok_or("\"op\" is missing; write require, require-absent, get, put, del or incr")?;
     let name = statement::form(&shown(op.as_bytes()))?.split(' ').next().unwrap_or_default();
     let keeps = record.keep_ttl.take() == Some(true);
-    let by = record.by.take_if(|_| name == "incr").map(|by| summand(by.to_string().trim_matches('"')));
+    let take_number = |field: &mut Option<serde_json::Value>| {
+        field.take_if(|_| name == "incr").map(|number| summand(number.to_string().trim_matches('"'))).transpose()
+    };
+    let by = take_number(&mut record.by)?;
+    let bounds = Bounds::new(take_number(&mut record.at_least)?, take_number(&mut record.at_most)?)
+        .map_err(|error| error.message().to_owned())?;
 
     let verb = match (name, record.value()?, record.ttl()?, record.revision()?) {
         ("put", Some(value), None, None) if keeps => Verb::PutKeepingTtl(value),
@@ -139,7 +146,7 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
         ("require-absent", None, None, None) => Verb::Require(Revision(0)),
         ("get", None, None, None) => Verb::Get,
         ("del", None, None, None) => Verb::Delete,
-        ("incr", None, None, None) => Verb::Increment(by.ok_or("\"by\" is missing; write the number to add")??),
+        ("incr", None, None, None) => Verb::Increment(by.ok_or("\"by\" is missing; write the number to add")?, bounds),
         _ => {
             return Err(format!("{name} has an extra field; only put has a value and ttl_ms, only require a revision"));
         }
@@ -154,7 +161,9 @@ pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Resu
     }
 
     let transaction = statement::transaction(&script.statements);
-    let committed = client.transact(transaction).await.map_err(|error| script.failed(error))?;
+    let committed = client.transact(transaction).await;
+    let committed =
+        committed.inspect_err(|error| print_violated_bound(error, output)).map_err(|error| script.failed(error))?;
     let results = statement::results(&script.statements, &committed);
     if results.iter().any(|done| done.revision.is_none()) {
         eprintln!(
@@ -179,16 +188,24 @@ pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Resu
 }
 
 impl Script {
-    /// Converts a transaction error to an `Exit`. If a `require` statement failed, the message points to its position
+    /// Converts a transaction error to an `Exit`. If one statement caused the error, the message points to its position
     /// in the input.
     fn failed(&self, error: Error) -> Exit {
-        let is_unmet = |(statement, _): &(&Statement, _)| {
-            error.kind() == ErrorKind::Conflict
-                && error.key().is_some_and(|key| key[..] == *statement.key())
-                && matches!(statement.verb(), Verb::Require(wanted) if *wanted != error.current().unwrap_or_default())
-        };
-        match self.statements.iter().zip(&self.positions).find(is_unmet) {
-            Some((_, place)) => Exit::stopped(error, format!("The requirement is in {place}. Nothing was changed.")),
+        let is_of_counter = error.counter().is_some() || error.kind() == ErrorKind::Invalid;
+        let cause = self.statements.iter().zip(&self.positions).find_map(|(statement, place)| {
+            let noun = match statement.verb() {
+                _ if error.key() != Some(statement.key()) => return None,
+                Verb::Increment(..) if is_of_counter => "write",
+                Verb::PutKeepingTtl(_) if error.current().is_none() => "write",
+                Verb::Require(wanted) if !is_of_counter && *wanted != error.current().unwrap_or_default() => {
+                    "requirement"
+                }
+                _ => return None,
+            };
+            Some(format!("The {noun} is in {place}. Nothing was changed."))
+        });
+        match cause {
+            Some(cause) => Exit::stopped(error, cause),
             None => error.into(),
         }
     }
@@ -288,7 +305,7 @@ mod tests {
 
     #[test]
     fn any_file_is_read_or_gets_a_place_in_it() {
-        let more = "incr n -7\nput 'a b' \"\\u{20ac}\\xff\" --keep-ttl".to_owned();
+        let more = "incr n -7 --at-least 0\nput 'a b' \"\\u{20ac}\\xff\" --keep-ttl".to_owned();
         let counted = r#"{"op":"incr","key":"n","by":-1}{"op":"put","key":"a","value":"","keep_ttl":true}"#.to_owned();
         let texts = [LINES.to_owned(), more, counted, OBJECTS.join("\n"), format!("[{}]", OBJECTS.join(",\n"))];
         let mut seeds = texts.map(String::into_bytes).to_vec();
