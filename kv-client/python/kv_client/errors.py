@@ -20,7 +20,10 @@ class KvError(Exception):
     """Base class of all kv errors. The client has already retried the call for as long as its timeout allowed."""
 
     kind: str = "Internal"
-    """The name of the error class. For `OutcomeUnknown`, the name of the underlying cause, such as `"Timeout"`."""
+    """The name of the error class, or `"Conflict"` for its subclass `OutOfBounds`.
+
+    For `OutcomeUnknown`, the name of the underlying cause, such as `"Timeout"`.
+    """
     outcome: Literal["not_applied", "unknown"] = "not_applied"
     """`"unknown"` if the operation may have taken effect, and `"not_applied"` if it did not."""
     retry_after: float | None = None
@@ -28,7 +31,7 @@ class KvError(Exception):
     current: int | None = None
     """For `Conflict`, the key's current revision, or `None` if the key doesn't exist. Retry with `current or 0`."""
     key: bytes | None = None
-    """For `Conflict`, the key whose transaction requirement failed, or the name of the lock."""
+    """The key of the failed transaction requirement, increment or `keep_ttl` put, or the name of the lock."""
     _current_entry: tuple[bytes, int] | None = None
 
     def __init_subclass__(cls) -> None:
@@ -82,6 +85,19 @@ class SessionExpired(KvError):
 
 class Conflict(KvError):
     """A condition failed, someone else holds the lock, or the message was redelivered to another consumer."""
+
+
+class OutOfBounds(Conflict):
+    """An increment would have moved a counter beyond `at_least` or `at_most`, so nothing was written.
+
+    A retry fails in the same way until the counter changes. `current` is always `None`.
+    """
+
+    kind = "Conflict"
+    key: bytes
+    """The counter's key."""
+    counter: int
+    """The counter's value, which the increment left unchanged. It is 0 if the key doesn't exist."""
 
 
 class Invalid(KvError, ValueError):

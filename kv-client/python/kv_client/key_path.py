@@ -25,7 +25,7 @@ class KeyPath(str):
 
     Parts are escaped, so their content can't add a level to the path, change the key's shard or reach kv's own data.
     Different parts give different keys, and integers sort numerically. Every part ends with `/`, so the path for `ada`
-    is never a prefix of the one for `adam`.
+    is never a prefix of the one for `adam`. That `/` also affects the order of texts: `a-1` sorts before `a`.
     """
 
     __slots__ = ()
@@ -98,7 +98,7 @@ def _encode(part: str | int) -> str:
     if isinstance(part, bool) or not isinstance(part, int):
         raise TypeError(f"a part of a key must be a str or an int, not {type(part).__name__}")
     if not -(2**63) <= part < 2**64:
-        raise Invalid("the number is out of bounds; give one from -2**63 to 2**64 - 1, or pass it as a str")
+        raise Invalid("the number is out of range; give one from -2**63 to 2**64 - 1, or pass it as a str")
 
     digits = str(abs(int(part)))
     if part < 0:

@@ -19,16 +19,26 @@ class Writes(ABC):
     def _add(self, step: Step) -> Self: ...
 
     def put(self, key: Data, value: Data, *, ttl: Time | None = None, keep_ttl: bool = False) -> Self:
-        """Sets the value of a key. With neither `ttl` nor `keep_ttl`, the key becomes permanent."""
+        """Sets the value of a key. With neither `ttl` nor `keep_ttl`, the key becomes permanent.
+
+        With `keep_ttl`, the whole transaction fails with `Conflict` if the key doesn't exist.
+        """
         return self._add(Step.put(key, value, ttl=ttl, keep_ttl=keep_ttl))
 
     def delete(self, key: Data) -> Self:
         """Deletes a key."""
         return self._add(Step.delete(key))
 
-    def increment(self, key: Data, by: int = 1) -> Self:
-        """Adds `by` to a counter without reading it. If the value is not a number, the whole transaction fails."""
-        return self._add(Step.increment(key, by))
+    def increment(self, key: Data, by: int = 1, *, at_least: int | None = None, at_most: int | None = None) -> Self:
+        """Adds `by` to a counter without reading it. If the value is not a number, the whole transaction fails.
+
+        `at_least` and `at_most` are the same as for `Client.increment`. If a bound is violated, the whole transaction
+        fails with `OutOfBounds`. A transaction function runs again only if a key that it read has also changed.
+
+        If a transaction function increments a key several times, the bounds apply to the sum of the increments. They
+        must be the same each time, or the transaction fails with `Invalid`.
+        """
+        return self._add(Step.increment(key, by, at_least=at_least, at_most=at_most))
 
     def fence(self, guard: _sync.Guard | aio.Guard) -> Self:
         """Requires that `guard` still holds its lock. The store checks this, so a former holder cannot write.

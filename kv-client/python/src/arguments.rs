@@ -64,7 +64,7 @@ argument!(Time, duration_of);
 pub(crate) struct Unsigned(pub(crate) u64);
 argument!(Unsigned, |object| number_of(object, object.extract(), "from 0 to 2**64 - 1"));
 
-/// A signed integer argument: the amount to add to a counter.
+/// A signed integer argument: the amount to add to a counter, or one of its bounds.
 #[derive(Clone, Copy)]
 pub(crate) struct Signed(pub(crate) i64);
 argument!(Signed, |object| number_of(object, object.extract(), "from -2**63 to 2**63 - 1"));
@@ -213,7 +213,7 @@ fn number_of<T>(object: &Bound<'_, PyAny>, extracted: PyResult<T>, range: &str) 
     if object.is_instance_of::<PyBool>() || extracted.as_ref().is_err_and(is_no_number) {
         return Err(wrong_type(object, "a whole number must be an int"));
     }
-    extracted.map_err(|_| Error::invalid(format!("the number is out of bounds; give one {range}")).into())
+    extracted.map_err(|_| Error::invalid(format!("the number is out of range; give one {range}")).into())
 }
 
 fn wrong_type(object: &Bound<'_, PyAny>, expected: &str) -> PyErr {

@@ -45,11 +45,17 @@ impl Error {
     fn exception<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let classes = py.import("kv_client.errors")?;
         let kind = format!("{:?}", self.kind);
+        let counter = self.cause.as_ref().and_then(|cause| cause.counter());
 
         let exception = match self.outcome {
             Outcome::Unknown => {
                 let message = format!("{} (it is not known whether the operation took effect)", self.message);
                 classes.getattr("OutcomeUnknown")?.call1((message,))?
+            }
+            Outcome::NotApplied if counter.is_some() => {
+                let exception = classes.getattr("OutOfBounds")?.call1((&self.message,))?;
+                exception.setattr("counter", counter)?;
+                exception
             }
             // Fall back to the base class for error kinds that are newer than this package.
             Outcome::NotApplied => {

@@ -125,12 +125,16 @@ pub(crate) fn increment(
     client: &Client,
     key: Key,
     by: Signed,
+    at_least: Option<Signed>,
+    at_most: Option<Signed>,
     ttl: Option<Time>,
     timeout: Option<Time>,
 ) -> Result<Call> {
     let increment = client
         .get()?
         .increment(&key.0, by.0)
+        .with(at_least, |increment, minimum| increment.at_least(minimum.0))
+        .with(at_most, |increment, maximum| increment.at_most(maximum.0))
         .with(ttl, |increment, ttl| increment.ttl(ttl.0))
         .with(timeout, |increment, timeout| increment.deadline(timeout.0));
     Ok(Call::with_bytes(key.0.len(), async { Ok(increment.await?) }))

@@ -1,6 +1,9 @@
 //! Python bindings for transactions: individual steps, and interactive transactions driven by a Python function.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    ops::RangeInclusive,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
 use kv_client::{Revision, Transaction, Txn};
@@ -32,7 +35,7 @@ enum Action {
     Get(Bytes),
     Put { key: Bytes, value: Bytes, ttl: Option<Time>, keeps_ttl: bool },
     Delete(Bytes),
-    Increment(Bytes, i64),
+    Increment { key: Bytes, by: i64, bounds: RangeInclusive<i64> },
     Publish { topic: String, key: Bytes, value: Bytes },
     Ack(Py<Delivery>),
     Fence(Py<Guard>),
@@ -62,8 +65,9 @@ impl Step {
     }
 
     #[staticmethod]
-    fn increment(key: Key, by: Signed) -> Self {
-        Self(Action::Increment(key.0, by.0))
+    fn increment(key: Key, by: Signed, at_least: Option<Signed>, at_most: Option<Signed>) -> Self {
+        let bounds = at_least.map_or(i64::MIN, |minimum| minimum.0)..=at_most.map_or(i64::MAX, |maximum| maximum.0);
+        Self(Action::Increment { key: key.0, by: by.0, bounds })
     }
 
     #[staticmethod]
@@ -98,7 +102,7 @@ impl Action {
             Self::Put { key, value, keeps_ttl: true, .. } => transaction.put_keeping_ttl(key, value.clone()),
             Self::Put { key, value, .. } => transaction.put(key, value.clone()),
             Self::Delete(key) => transaction.delete(key),
-            Self::Increment(key, by) => transaction.increment(key, *by),
+            Self::Increment { key, by, bounds } => transaction.increment_within(key, *by, bounds.clone()),
             Self::Publish { topic, key, value } => {
                 transaction.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone())
             }
@@ -116,7 +120,7 @@ impl Action {
             Self::Put { key, value, keeps_ttl: true, .. } => txn.put_keeping_ttl(key, value.clone()),
             Self::Put { key, value, .. } => txn.put(key, value.clone()),
             Self::Delete(key) => txn.delete(key),
-            Self::Increment(key, by) => txn.increment(key, *by),
+            Self::Increment { key, by, bounds } => txn.increment_within(key, *by, bounds.clone()),
             Self::Publish { topic, key, value } => {
                 txn.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone());
             }

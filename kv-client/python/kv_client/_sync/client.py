@@ -242,7 +242,7 @@ class Client:
         """Sets the value of a key. Raises `Conflict` if the `if_absent` or `if_revision` condition fails.
 
         With `ttl`, the key expires after that time: never early, and up to 2 s late. With neither `ttl` nor `keep_ttl`,
-        the key becomes permanent.
+        the key becomes permanent. With `keep_ttl`, the put raises `Conflict` if the key doesn't exist.
 
         Pass `if_revision=0` to require that the key doesn't exist, or `ANY_REVISION` to write unconditionally. `None`
         raises `TypeError`.
@@ -347,12 +347,25 @@ class Client:
             )
         )
 
-    def increment(self, key: Data, by: int = 1, *, ttl: Time | None = None, timeout: Time | None = None) -> int:
+    def increment(
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        at_least: int | None = None,
+        at_most: int | None = None,
+        ttl: Time | None = None,
+        timeout: Time | None = None,
+    ) -> int:
         """Adds `by` to a 64-bit counter and returns the new value.
 
         A missing key is treated as 0. `ttl` applies only if this call creates the key.
+
+        Raises `OutOfBounds` and changes nothing if a negative `by` would leave the counter below `at_least`, or a
+        positive `by` would leave it above `at_most`. If `by` is 0, both bounds apply.
         """
-        return run(_native.increment(self._native, key, by, ttl=ttl, timeout=timeout))
+        call = _native.increment(self._native, key, by, at_least=at_least, at_most=at_most, ttl=ttl, timeout=timeout)
+        return run(call)
 
     # Ranges of keys
 

@@ -7,7 +7,7 @@ from typing import Literal, TypeAlias
 import kv_client
 from kv_client import _native
 from kv_client.arguments import Data, Time
-from kv_client.errors import KvError, OutcomeUnknown
+from kv_client.errors import Invalid, KvError, OutcomeUnknown, OutOfBounds
 
 Operations: TypeAlias = Literal[
     "gets", "puts", "deletes", "renewals", "increments", "transactions", "scans", "watches", "writes"
@@ -45,6 +45,8 @@ class MemoryKv:
         """
         if not (isinstance(error, type) and issubclass(error, KvError)):
             raise TypeError("fail takes a class of kv_client.errors, such as Unavailable")
+        if issubclass(error, OutOfBounds):
+            raise Invalid("OutOfBounds can't be injected; put a value at the bound into the counter instead")
         self._native.fail(
             error.kind,
             is_unknown=issubclass(error, OutcomeUnknown),

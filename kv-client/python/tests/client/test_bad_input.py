@@ -17,6 +17,7 @@ VALUE = ([7, 1.5, {"a": 1}], [bytes(2**20 + 1), "é" * (2**19 + 1), SURROGATE])
 TIME = ([True, "1", b"1", [1]], [-1, math.nan, math.inf, 1e18, 10**400, timedelta(seconds=-1), timedelta.max])
 COUNT = ([True, 1.0, "1"], [-1, 2**64])
 STEP = ([True, 1.0, "1", None], [2**63, -(2**63) - 1])
+COUNTER_BOUND = ([True, 1.0, "1"], STEP[1])
 FLAG = ([1, "yes", None], [])
 NAME = ([7, b"a", None], ["", "a/b", "n" * 129, SURROGATE])
 BLOB_NAME = ([7, b"a", None], ["", "n" * 1_025, SURROGATE])
@@ -51,6 +52,9 @@ CASES = {
     "renew('k', x)": ([None, *TIME[0]], [0, *TIME[1]]),
     "remove_ttl(x)": KEY,
     "increment('k', x)": STEP,
+    "increment('k', at_least=x)": COUNTER_BOUND,
+    "increment('k', at_most=x)": COUNTER_BOUND,
+    "increment('k', at_least=x, at_most=5)": ([], [6]),
     "increment('k', ttl=x)": TIME,
     "scan(x)": BOUND,
     "scan(start=x)": BOUND,
@@ -70,11 +74,15 @@ CASES = {
     "transact(Transaction().put(x, 'v'))": KEY,
     "transact(Transaction().require('k', x))": COUNT,
     "transact(Transaction().increment('k', x))": STEP,
+    "transact(Transaction().increment('k', at_least=x))": COUNTER_BOUND,
+    "transact(Transaction().increment('k', at_most=x))": COUNTER_BOUND,
+    "transact(Transaction().increment('k', at_least=x, at_most=5))": ([], [6]),
     "transact(Transaction().fence(x))": ([None, "k"], []),
     "transact(Transaction().ack(x))": ([None, "k"], []),
     "transact(Transaction().publish(x, 'v'))": NAME,
     "transaction(lambda txn: txn.put(x, 'v'))": KEY,
     "transaction(lambda txn: txn.get(x))": KEY,
+    "transaction(lambda txn: txn.increment('k', at_least=x, at_most=5))": (COUNTER_BOUND[0], [6, *COUNTER_BOUND[1]]),
     "transaction(print, timeout=x)": TIME,
     "lock(x).acquire()": KEY,
     "lock('k', ttl=x).acquire()": TIME,

@@ -70,6 +70,10 @@ def test_an_enum_member_is_encoded_as_its_value():
     assert KeyPath(colour).part(colour).part(size) == "red/red/=a3/"
 
 
+def test_a_text_sorts_after_its_extensions_with_a_hyphen_or_a_dot():
+    assert sorted(["a", "a-1", "a.txt", "ab"], key=KeyPath("files").part) == ["a-1", "a.txt", "a", "ab"]
+
+
 def test_a_copy_is_not_escaped_again():
     path = KeyPath("a").tag("b")
     for copied in (copy.deepcopy(path), pickle.loads(pickle.dumps(path))):

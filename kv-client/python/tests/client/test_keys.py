@@ -55,6 +55,15 @@ def test_conditions_say_what_is_there(kv, name):
         _ = kv.put(name, "three").previous
 
 
+@pytest.mark.parametrize("durability", ["sync", "async"])
+def test_keep_ttl_does_not_create_a_key(kv, name, durability):
+    with pytest.raises(Conflict) as caught:
+        kv.put(name, "a", keep_ttl=True, durability=durability)
+    assert type(caught.value) is Conflict
+    assert caught.value.current is None
+    assert kv.get(name) is None
+
+
 def test_times_to_live(kv, name):
     kv.put(name, "a", ttl=timedelta(hours=1))
     kv.put(name, "b", keep_ttl=True)

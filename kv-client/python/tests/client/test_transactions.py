@@ -24,6 +24,21 @@ def test_all_steps_happen_or_none(kv, name):
     assert kv.get(counter).number() == 2
 
 
+def test_keep_ttl_on_an_absent_key_fails_the_transaction_without_a_rerun(kv, name):
+    runs = []
+
+    def write(steps):
+        runs.append(steps)
+        return steps.put(f"{name}/other", "a").put(name, "a", keep_ttl=True)
+
+    for call in (lambda: kv.transact(write(Transaction())), lambda: kv.transaction(write)):
+        with pytest.raises(Conflict) as caught:
+            call()
+        assert caught.value.key == name.encode()
+    assert len(runs) == 2
+    assert kv.count(name).keys == 0
+
+
 def test_a_function_runs_again_after_a_race(kv, name):
     seen = []
 
