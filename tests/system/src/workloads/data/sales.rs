@@ -8,8 +8,8 @@
 //! - a sale never finds less than the other sales could have left;
 //! - stock plus orders is constant, and only the sales that may have been applied have an order.
 //!
-//! A cluster below level 6 rejects every sale, which must then have no effect. An older node rejects the request as
-//! invalid. A current node reports that it is unavailable, so the client retries until the level rises.
+//! A cluster below level 6 rejects every sale, which must then have no effect. The request is invalid while a
+//! node is too old or the level is held. Otherwise the client retries it until the level rises.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -64,7 +64,7 @@ enum Response {
     /// The bound rejected the sale. `found` is the reported stock, or `None` if the error didn't name the stock and its
     /// value.
     SoldOut { found: Option<i64> },
-    /// A node rejected the request as invalid or unsupported, as releases without bounded increments do.
+    /// A node rejected the request as invalid or unsupported, because a node is too old or the level is held.
     Unsupported,
     /// The call failed without an effect.
     NotApplied,
