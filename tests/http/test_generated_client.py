@@ -35,7 +35,7 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Generated]:
     (command,) = re.findall(r"^\$ (openapi-python-client .*)", (ROOT / "docs/http.md").read_text(), re.MULTILINE)
 
     with Cluster(1, "--shards 2 --http-data") as cluster, pytest.MonkeyPatch.context() as patch:
-        cluster.until(lambda: cluster.kv("node list")["level"] >= 5)
+        cluster.until(lambda: cluster.kv("node list")["level"] >= 6)
         patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
         words = command.replace("http://localhost:7301", cluster.url(1)).split()
         subprocess.run([*words, "--fail-on-warning"], cwd=directory, check=True)
@@ -65,6 +65,16 @@ def test_it_scans(kv: Generated) -> None:
         pages.append(kv.call("keys.list_keys", prefix="scan/", limit=3, after=pages[-1].entries[-1].key))
     assert len(pages) == 3
     assert [(entry.key, entry.value) for page in pages for entry in page.entries] == entries
+
+
+def test_it_reports_a_violated_bound(kv: Generated) -> None:
+    assert kv.call("keys.increment_key", "seats", increment=2, at_most=2).value == 2
+    assert kv.call("keys.increment_key", "seats", increment=-3, at_least=0).status == 412
+
+    booking = kv.models.Transaction(increment=[kv.models.IncrementStep(key="seats", by=-3, at_least=0)])
+    problem = kv.call("keys.transact", body=booking)
+    assert problem.key == "seats"
+    assert problem.value == 2
 
 
 def test_it_transacts_and_consumes(kv: Generated) -> None:

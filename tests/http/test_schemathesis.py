@@ -30,7 +30,7 @@ TIMED_KEY = re.compile(r"topics/[^/]+/\{[^}]+\}(?!m/)")
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
     with Cluster(1, "--shards 2 --http-data --ui") as cluster:
-        cluster.until(lambda: cluster.kv("node list")["level"] >= 5)
+        cluster.until(lambda: cluster.kv("node list")["level"] >= 6)
         assert requests.get(f"{cluster.url(1)}/v1/openapi.json").json() == DESCRIPTION.raw_schema, "build the server"
         yield cluster.url(1)
 

@@ -11,11 +11,16 @@ use axum::{
 };
 use bytes::Bytes;
 use kv_core::{
+    command::{Increment, RejectedWrite},
+    counter::Bounds,
     error::{Error, ErrorKind, Outcome},
     range::successor,
     types::{Key, Revision},
 };
-use kv_proto::v1::{self, delete_request, op::Operation, put_request, result::Result as Answered};
+use kv_proto::{
+    convert::increment_to_wire,
+    v1::{self, delete_request, op::Operation, put_request, result::Result as Answered},
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -157,9 +162,13 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
     };
 
     let written = match Condition::of(headers)? {
-        Condition::Present => Box::pin(replace(&call, &key, put_at)).await?,
-        condition => write(&call, put_at(condition.for_write()?)).await?,
+        Condition::Present => Box::pin(replace(&call, &key, put_at)).await,
+        condition => write(&call, put_at(condition.for_write()?)).await,
     };
+    let written = written.map_err(|error| match error.current() {
+        Some(Revision(0)) if keep_ttl => Error::from(RejectedWrite::AbsentKey(0)).with_outcome(error.outcome()),
+        _ => error,
+    })?;
     Ok((etag(written.revision), json::response(&written)).into_response())
 }
 
@@ -217,7 +226,7 @@ pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem>
 /// Increments a counter, for a POST request with the `increment` parameter. Increments don't use PUT, because proxies
 /// and libraries retry PUT requests automatically, which could apply an increment twice.
 pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<Response, Problem> {
-    call.query.allow("an increment", &["key", "increment", "ttl", "timeout"])?;
+    call.query.allow("an increment", &["key", "increment", "at_least", "at_most", "ttl", "timeout"])?;
     if !body.is_empty() {
         return Err(Problem::invalid("an increment takes no body; give the number as in ?increment=5"));
     }
@@ -237,19 +246,25 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
     let number = |text: &str| {
         text.trim().parse().map_err(|_| "it must be a whole number of 64 bits, such as 1 or -5".to_owned())
     };
-    let increment = v1::IncrementRequest {
-        key: key.as_bytes().clone(),
-        by: call.query.read("increment", number)?.unwrap_or(0),
-        ttl_ms: call.query.read("ttl", ttl_millis)?.unwrap_or(0),
-        ..Default::default()
-    };
+    let by = call.query.read("increment", number)?.unwrap_or(0);
+    let bounds = Bounds::new(call.query.read("at_least", number)?, call.query.read("at_most", number)?)
+        .map_err(|error| Problem::invalid(format!("the parameter `at_least` is invalid: {}", error.message())))?;
+    let ttl_ms = call.query.read("ttl", ttl_millis)?.unwrap_or(0);
 
-    match call.gateway.call(&call.caller, call.timeout()?, Operation::Increment(increment)).await? {
-        Answered::Increment(v1::IncrementResponse { value, revision }) => {
+    let increment = Increment { key, by, bounds };
+    let v1::Addition { key, by, bounded_key, at_least, at_most } = increment_to_wire(&increment);
+    let request = v1::IncrementRequest { key, by, ttl_ms, session: None, bounded_key, at_least, at_most };
+
+    match call.gateway.call(&call.caller, call.timeout()?, Operation::Increment(request)).await {
+        Ok(Answered::Increment(v1::IncrementResponse { value, revision })) => {
             Ok((etag(revision), json::response(&serde_json::json!({ "revision": revision, "value": value })))
                 .into_response())
         }
-        _ => Err(mismatch().into()),
+        Ok(_) => Err(mismatch().into()),
+        Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Invalid) => {
+            Err(Problem::from(error).with_key(increment.key.as_bytes()))
+        }
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) struct Problem {
     status: StatusCode,
     error: Error,
     header: Option<Box<(HeaderName, HeaderValue)>>,
-    /// If the error is a failed transaction precondition, the key that the precondition was on.
+    /// The key that made a transaction or an increment fail, if any.
     key: Option<Box<[u8]>>,
 }
 
@@ -49,6 +49,9 @@ pub(super) struct Document<'a> {
     outcome: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     current: Option<u64>,
+    /// The counter's unchanged value, if an increment violated a bound.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
     /// The key that the error is about. It is serialized as a `key` field, or in base64 as a `key64` field.
@@ -109,6 +112,7 @@ impl Problem {
             kind: Some(detail.kind().as_str_name()),
             outcome: Some(detail.outcome().as_str_name()),
             current: detail.current,
+            value: detail.counter,
             retry_after_ms: self.retry_after_ms(),
             key: self.key.as_deref().map(|key| Object::default().bytes("key", Some(key)).into()),
             ..Document::new(self.status, self.error.to_string().into())

@@ -83,13 +83,15 @@ fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result
     Ok(())
 }
 
-/// Converts the JSON numbers in a transaction's `revision` and `by` fields to strings.
+/// Converts the JSON numbers in a transaction's `revision`, `by`, `at_least` and `at_most` fields to strings.
 ///
 /// The transaction parser is shared with the WebSocket API and expects decimal strings. HTTP clients may also send
 /// numbers, because the other HTTP routes return numbers. A float is converted as written, so that the parser rejects
 /// it instead of rounding it.
 fn quote_numbers(fields: &mut Map<String, Value>) {
-    for (list, name) in [("require", "revision"), ("increment", "by")] {
+    for (list, name) in
+        [("require", "revision"), ("increment", "by"), ("increment", "at_least"), ("increment", "at_most")]
+    {
         let steps = fields.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
         for number in steps.filter_map(|step| step.get_mut(name)).filter(|value| value.is_number()) {
             *number = number.to_string().into();
@@ -110,15 +112,18 @@ fn topic(client: &Client, step: &mut Params) -> failure::Result<Topic> {
     }
 }
 
-/// Converts a transaction's error to an HTTP error. A failed requirement gets the same status as a failed `If-Match`,
-/// and names its key.
+/// Converts a transaction's error to an HTTP error that names the key at fault, if there is one. A failed requirement,
+/// a violated bound and `keep_ttl` on an absent key get the same status as a failed `If-Match`.
 fn problem(error: kv_client::Error) -> Problem {
     match (error.kind(), error.key()) {
         (kv_client::ErrorKind::Conflict, Some(key)) => {
-            let current = error.current().unwrap_or(Revision(0));
-            let unmet = Error::not_applied(ErrorKind::Conflict, error.message().to_owned());
-            Problem::from(unmet.with(|detail| detail.current = Some(current))).with_key(key)
+            let unmet = Error::not_applied(ErrorKind::Conflict, error.message().to_owned()).with(|detail| {
+                detail.counter = error.counter();
+                detail.current = error.counter().is_none().then(|| error.current().unwrap_or(Revision(0)));
+            });
+            Problem::from(unmet).with_key(key)
         }
-        _ => error.into(),
+        (_, Some(key)) => Problem::from(error.clone()).with_key(key),
+        (_, None) => error.into(),
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct Failure {
     /// The key's actual revision, if the error is a failed revision precondition. For a transaction, the `key` field
     /// identifies the key.
     current: Option<u64>,
+    /// The counter's unchanged value, if an increment violated a bound.
+    counter: Option<i64>,
     key: Option<Box<[u8]>>,
 }
 
@@ -49,6 +51,7 @@ impl Failure {
             outcome,
             retry_after: None,
             current: None,
+            counter: None,
             key: None,
         }
     }
@@ -89,6 +92,7 @@ impl Failure {
             .with("outcome", format!("{:?}", self.outcome))
             .optional("retry_after_ms", retry_after.map(|pause| millis(pause).max(1)))
             .optional("current", self.current.map(|revision| revision.to_string()))
+            .optional("value", self.counter.map(|counter| counter.to_string()))
             .bytes("key", self.key.as_deref());
         Object::default().with("code", self.code).with("message", self.message.as_str()).with("data", data).into()
     }
@@ -101,7 +105,8 @@ impl From<kv_client::Error> for Failure {
             is_from_cluster: true,
             outcome: error.outcome(),
             retry_after: error.retry_after(),
-            current: (error.kind() == ErrorKind::Conflict).then_some(current),
+            current: (error.kind() == ErrorKind::Conflict && error.counter().is_none()).then_some(current),
+            counter: error.counter(),
             key: error.key().map(Into::into),
             ..Self::new(error.kind(), error.message())
         }

@@ -1,11 +1,11 @@
 //! Parses a JSON transaction and serializes its result. A standalone call on a key has the same fields as the
 //! transaction step of the same name.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use bytes::Bytes;
 use kv_client::{Committed, Entry, Revision, Transaction, text, topics::Topic};
-use kv_core::types::Key;
+use kv_core::{counter::Bounds, types::Key};
 use serde_json::Value;
 
 use super::{
@@ -36,7 +36,7 @@ pub(crate) fn read(
         ("get", &|transaction, step| Ok(transaction.get(key(step)?))),
         ("put", &put),
         ("delete", &|transaction, step| Ok(transaction.delete(key(step)?))),
-        ("increment", &|transaction, step| Ok(transaction.increment(key(step)?, addend(step)?))),
+        ("increment", &|transaction, step| Ok(transaction.increment_within(key(step)?, addend(step)?, bounds(step)?))),
         ("publish", &publish),
     ];
 
@@ -94,8 +94,19 @@ pub(crate) fn lifetime(params: &mut Params) -> Result<Lifetime> {
 }
 
 pub(crate) fn addend(params: &mut Params) -> Result<i64> {
-    let parse = |text: &str| text.parse().map_err(|_| r#"write a whole number of 64 bits, as in "-5""#.to_owned());
-    params.parsed("by", parse)?.ok_or_else(|| missing("by"))
+    params.parsed("by", signed)?.ok_or_else(|| missing("by"))
+}
+
+/// Takes an increment's optional `at_least` and `at_most` parameters. A missing bound excludes no value.
+pub(crate) fn bounds(params: &mut Params) -> Result<RangeInclusive<i64>> {
+    let (at_least, at_most) = (params.parsed("at_least", signed)?, params.parsed("at_most", signed)?);
+    Bounds::new(at_least, at_most)
+        .map_err(|error| Failure::invalid(format!("`at_least` is not valid: {}", error.message())))?;
+    Ok(at_least.unwrap_or(i64::MIN)..=at_most.unwrap_or(i64::MAX))
+}
+
+fn signed(text: &str) -> std::result::Result<i64, String> {
+    text.parse().map_err(|_| r#"write a whole number of 64 bits, as in "-5""#.to_owned())
 }
 
 pub(crate) fn answer(committed: &Committed) -> Value {

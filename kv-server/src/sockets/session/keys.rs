@@ -17,7 +17,7 @@ use crate::api::json::{
     failure::{Failure, Result},
     object::Object,
     params::{Params, missing, mutually_exclusive},
-    transaction::{Lifetime, addend, entry_to_json, lifetime},
+    transaction::{Lifetime, addend, bounds, entry_to_json, lifetime},
 };
 
 const PAGE_ENTRIES_DEFAULT: u32 = 100;
@@ -61,6 +61,8 @@ pub(super) fn delete(caller: &Rc<Caller>, params: &mut Params, timeout: Duration
 
 pub(super) fn increment(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
     let mut increment = caller.hub.client.increment(caller.writable_key(params)?, addend(params)?).deadline(timeout);
+    let (at_least, at_most) = bounds(params)?.into_inner();
+    increment = increment.at_least(at_least).at_most(at_most);
     if let Some(ttl) = params.parsed("ttl", text::ttl)? {
         increment = increment.ttl(ttl);
     }

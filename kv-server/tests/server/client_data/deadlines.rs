@@ -22,8 +22,8 @@ async fn single_writes(client: &Client) {
     assert_eq!(client.remove_ttl("one").await.unwrap().revision, Some(revision));
     assert_eq!(value_and_ttl_hours(client, "one").await, ("b".into(), None));
     assert_eq!(client.remove_ttl("new").await.unwrap_err().kind(), ErrorKind::Conflict);
-    client.put("new", "a").keep_ttl().await.unwrap();
-    assert_eq!(value_and_ttl_hours(client, "new").await, ("a".into(), None));
+    assert_eq!(client.put("new", "a").keep_ttl().await.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(client.get("new").await.unwrap(), None);
 }
 
 async fn updates(client: &Client) {
@@ -51,7 +51,7 @@ async fn transactions(client: &Client) {
     }
     let interactive = client.transaction(async |txn| {
         txn.put_with_ttl("many/2", "first", 7 * HOUR);
-        txn.delete("many/3");
+        txn.put("many/3", "first");
         ["many/1", "many/2", "many/3"].iter().for_each(|key| txn.put_keeping_ttl(key, "last"));
         Ok(())
     });
@@ -59,6 +59,14 @@ async fn transactions(client: &Client) {
     for (key, hours) in [("many/1", Some(1)), ("many/2", Some(7)), ("many/3", None)] {
         assert_eq!(value_and_ttl_hours(client, key).await, ("last".into(), hours));
     }
+
+    let deleted = client.transaction(async |txn| {
+        txn.delete("many/4");
+        txn.put_keeping_ttl("many/4", "last");
+        Ok(())
+    });
+    assert_eq!(deleted.await.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(value_and_ttl_hours(client, "many/4").await, ("new".into(), Some(4)));
 }
 
 async fn a_kept_ttl_expires(client: &Client) {

@@ -4,6 +4,7 @@
 mod calls;
 mod compression;
 mod files;
+mod rejected_writes;
 mod scans;
 mod sessions;
 mod snapshots;

@@ -13,7 +13,7 @@ use super::support::{Caller, start_with};
 const SEEDS: [&str; 24] = [
     "PUT /v1/keys/a%2Fb?ttl=1h&durability=sync\nif-none-match: *\n\nvalue",
     "PUT /v1/keys?key64=_wA&keep_ttl\nif-match: W/\"7\"\n\n1",
-    "POST /v1/keys/n?increment=-7&ttl=30s",
+    "POST /v1/keys/n?increment=-7&ttl=30s&at_least=-20&at_most=9",
     "PATCH /v1/keys/n?ttl=none",
     "GET /v1/keys/n?with_ttl&consistency=bounded=1s\nif-none-match: \"1\", \"2\"",
     "DELETE /v1/keys/n\norigin: https://app.example.com",

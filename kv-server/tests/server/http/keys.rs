@@ -65,6 +65,44 @@ async fn a_post_adds_to_a_counter_and_a_refused_one_changes_nothing() {
 }
 
 #[tokio::test]
+async fn a_violated_bound_returns_the_key_and_its_unchanged_value() {
+    let (_cluster, caller) = start(1).await;
+    let add = async |query: &str| caller.ask(&format!("POST /v1/keys/n?timeout=60&{query}")).await;
+    assert_eq!(add("increment=-1&at_least=0&ttl=1h").await.assert_refused(412, "bounds").json()["value"], 0);
+    caller.ask("GET /v1/keys/n?timeout=60").await.expect(404);
+
+    assert_eq!(add("increment=3&at_least=0&at_most=+3").await.expect(200).json()["value"], 3);
+    for query in ["increment=1&at_most=3", "increment=-4&at_least=0", "increment=0&at_least=4"] {
+        let problem = add(query).await.assert_refused(412, "bounds").json();
+        assert_eq!(problem["key"], "n", "{query}");
+        assert_eq!(problem["value"], 3, "{query}");
+        assert_eq!(problem.get("current"), None, "{query}");
+    }
+
+    let overflow = add(&format!("increment={}", i64::MAX)).await.assert_refused(400, "does not fit").json();
+    assert_eq!(overflow["key"], "n");
+    assert_eq!(overflow.get("value"), None);
+    assert_eq!(add("increment=-3&at_least=0").await.expect(200).json()["value"], 0);
+}
+
+#[tokio::test]
+async fn a_bound_is_never_ignored() {
+    let (_cluster, caller) = start(1).await;
+    for (request, status, says) in [
+        ("POST /v1/keys/n?increment=-1&at_least=", 400, "`at_least` is invalid"),
+        ("POST /v1/keys/n?increment=1&at_most=0.5", 400, "`at_most` is invalid"),
+        ("POST /v1/keys/n?increment=1&at_least=2&at_most=1", 400, "`at_least` is invalid"),
+        ("POST /v1/keys/n?increment=-1&atleast=0", 400, "did you mean `at_least`?"),
+        ("POST /v1/keys/n?at_least=0", 405, "?increment=1"),
+        ("PUT /v1/keys/n?at_least=0", 400, "no parameter `at_least`"),
+        ("POST /v1/transact?at_most=0", 400, "no parameter `at_most`"),
+    ] {
+        caller.ask(request).await.assert_refused(status, says);
+    }
+    caller.ask("GET /v1/keys/n?timeout=60").await.expect(404);
+}
+
+#[tokio::test]
 async fn a_header_shows_the_time_to_live_and_its_renewal() {
     let (_cluster, caller) = start(1).await;
     let left = async || caller.ask("GET /v1/keys/n?with_ttl").await.expect(200).header("kv-ttl-ms").unwrap().to_owned();
@@ -84,6 +122,10 @@ async fn a_header_shows_the_time_to_live_and_its_renewal() {
 async fn a_deadline_is_kept_set_and_removed() {
     let (_cluster, caller) = start(1).await;
     let left = async || caller.ask("GET /v1/keys?prefix=k").await.expect(200).json()["entries"][0]["ttl_ms"].as_u64();
+    let absent = caller.send("PUT /v1/keys/k?keep_ttl&timeout=60", "0").await.assert_refused(412, "To create it");
+    assert_eq!(absent.json()["current"], 0);
+    caller.ask("GET /v1/keys/k?timeout=60").await.expect(404);
+
     caller.send("PUT /v1/keys/k?ttl=1h&timeout=60", "1").await.expect(200);
     let kept = caller.send("PUT /v1/keys/k?keep_ttl&timeout=60", "2").await.expect(200);
     assert!(left().await.is_some_and(|left| left <= 3_600_000));

@@ -67,6 +67,34 @@ async fn revisions_and_increments_may_be_integers() {
 }
 
 #[tokio::test]
+async fn a_rejected_write_is_named_and_fails_the_whole_transaction() {
+    let (_cluster, caller) = start(1).await;
+    caller.put("stock", "2").await;
+    let order = async |mut step: Value| {
+        step["key"] = "stock".into();
+        let increments = json!([{"key": "orders", "by": 1}, step]);
+        transact(&caller, json!({"put": [{"key": "order", "value": ""}], "increment": increments})).await
+    };
+
+    for step in [json!({"by": -3, "at_least": 0}), json!({"by": 1, "at_most": 2}), json!({"by": "1", "at_most": "2"})] {
+        let problem = order(step).await.assert_refused(412, "bounds").json();
+        assert_eq!(problem["key"], "stock");
+        assert_eq!(problem["value"], 2);
+        assert_eq!(problem.get("current"), None);
+    }
+    assert_eq!(order(json!({"by": i64::MAX})).await.assert_refused(400, "does not fit").json()["key"], "stock");
+
+    let puts = json!([{"key": "order", "value": ""}, {"key": "session", "value": "", "keep_ttl": true}]);
+    let absent = transact(&caller, json!({"put": puts})).await.assert_refused(412, "absent").json();
+    assert_eq!(absent["key"], "session");
+    assert_eq!(absent["current"], 0);
+    assert_eq!(caller.ask("GET /v1/keys").await.expect(200).json()["entries"].as_array().unwrap().len(), 1);
+
+    order(json!({"by": -2, "at_least": 0})).await.expect(200);
+    assert_eq!(caller.ask("GET /v1/keys/stock?timeout=60").await.text(), "0");
+}
+
+#[tokio::test]
 async fn bad_input_is_named_and_writes_nothing() {
     let (_cluster, caller) = start(1).await;
     caller.put("text", "five").await;
@@ -88,6 +116,11 @@ async fn bad_input_is_named_and_writes_nothing() {
         (r#""delete":[{"key":"b","if_revision":"1"}]"#, "`delete[0]`, the field \"if_revision\""),
         (r#""delete":[{"key":"a"}]"#, "\"a\" twice"),
         (r#""increment":[{"key":"n","by":"1.5"}]"#, "`increment[0]`, `by`"),
+        (r#""increment":[{"key":"n","at_least":0}]"#, "`by` is missing"),
+        (r#""increment":[{"key":"n","by":-1,"at_least":null}]"#, "`at_least` must be"),
+        (r#""increment":[{"key":"n","by":1,"at_most":0.5}]"#, "`at_most` is not valid"),
+        (r#""increment":[{"key":"n","by":1,"at_least":2,"at_most":1}]"#, "`increment[0]`, `at_least`"),
+        (r#""delete":[{"key":"b","at_least":0}]"#, "\"at_least\" is unknown"),
         (r#""increment":[{"key":"text","by":"1"}]"#, "no counter"),
         (r#""publish":[{"topic":"a b","value":""}]"#, "`publish[0]`, `topic`"),
         (r#""get":[]} {"#, "not JSON"),

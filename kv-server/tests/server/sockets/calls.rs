@@ -5,6 +5,7 @@ use kv_client::{
     testing::Failure,
     topics::{TopicOptions, WhenFull},
 };
+use serde_json::json;
 
 use super::{
     client::{lines, summarize, text},
@@ -66,6 +67,31 @@ fn transactions_apply_all_or_nothing() {
         history {"topic":"t"} -> {"messages":[{"partition":0,"offset":"0","key":"k","value":"v","time_ms":"N"}]}
     "#;
     paused(async { TestServer::start().await.login(ALL).await.script(SCRIPT).await });
+}
+
+#[test]
+fn a_rejected_write_is_named_and_changes_nothing() {
+    paused(async {
+        let server = TestServer::start().await;
+        let mut socket = server.login(ALL).await;
+        socket.script(r#"increment {"key":"n","by":"2","at_most":"2"} -> {"value":"2"}"#).await;
+        let before = server.entries().await;
+
+        let violated = json!({"kind": "Conflict", "outcome": "NotApplied", "key": "n", "value": "2"});
+        let overflow = json!({"kind": "Invalid", "outcome": "NotApplied", "key": "n"});
+        let absent = json!({"kind": "Conflict", "outcome": "NotApplied", "key": "a", "current": "0"});
+        for (method, step, expected) in [
+            ("increment", r#"{"key":"n","by":"1","at_most":"2"}"#, &violated),
+            ("increment", r#"{"key":"n","by":"-3","at_least":"0"}"#, &violated),
+            ("increment", r#"{"key":"n","by":"9223372036854775807"}"#, &overflow),
+            ("put", r#"{"key":"a","value":"","keep_ttl":true}"#, &absent),
+        ] {
+            for call in [format!("{method} {step}"), format!(r#"transact {{"{method}":[{step}]}}"#)] {
+                assert_eq!(&socket.ask(&call).await["error"]["data"], expected, "{call}");
+            }
+        }
+        assert_eq!(server.entries().await, before);
+    });
 }
 
 #[test]
@@ -183,6 +209,11 @@ const INVALID_CALLS: &str = r#"
     delete {"key":"a","if_revision":null}
     increment {"key":"a","by":1}
     increment {"key":"a","by":"1.5"}
+    increment {"key":"a","at_least":"0"}
+    increment {"key":"a","by":"-1","at_least":0}
+    increment {"key":"a","by":"-1","at_least":null}
+    increment {"key":"a","by":"1","at_least":"2","at_most":"1"}
+    put {"key":"a","value":"1","at_most":"0"}
     renew {"key":"a"}
 
     scan {"limit":0}

@@ -33,6 +33,7 @@ const CALLS: &str = r#"
     delete key profile/ada/a
     delete key profile/ada/a follows =1
     increment key profile/ada/n by -1
+    increment key profile/ada/n by 1 at_least 0 at_most 2
     renew key profile/ada/a ttl 1h
     scan from profile/ to profile0
     scan prefix profile/ after z limit =9 reverse =true

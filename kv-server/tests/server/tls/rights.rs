@@ -277,7 +277,7 @@ async fn the_backup_permission_allows_backup_calls_and_no_others() {
     assert_eq!(denials(&user[0], port, 0).await, as_a_monitor);
 }
 
-const OPERATIONS: usize = 34;
+const OPERATIONS: usize = 36;
 
 fn partition(topic: &'static str) -> Option<v1::TopicPartition> {
     Some(v1::TopicPartition { topic: topic.into(), ..Default::default() })
@@ -335,6 +335,9 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
             ..Default::default()
         })
     };
+    let bounded_increment = |key: &'static str| {
+        Operation::Increment(v1::IncrementRequest { bounded_key: key.into(), at_least: Some(0), ..Default::default() })
+    };
 
     [
         ("get", Operation::Get(v1::GetRequest { key: key(), ..Default::default() }), "++dd"),
@@ -353,6 +356,8 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
         ("renew", Operation::Renew(v1::RenewRequest { key: key(), ttl_ms: 1_000_000, ..Default::default() }), "d+dd"),
         ("get_ttl", Operation::GetTtl(v1::GetRequest { key: key(), ..Default::default() }), "++dd"),
         ("increment", Operation::Increment(v1::IncrementRequest { key: "a/2".into(), ..Default::default() }), "d+dd"),
+        ("increment", bounded_increment("a/2"), "d+dd"),
+        ("increment", bounded_increment("b/2"), "ddd+"),
         ("transact", transact("a/{t}1", "a/{t}2", &[]), "++dd"),
         ("transact", transact("a/{t}1", "a/{t}2", &["a/{t}3"]), "d+dd"),
         ("transact", transact("b/{t}", "a/{t}2", &["a/{t}3"]), "dddd"),
