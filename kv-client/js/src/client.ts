@@ -8,6 +8,7 @@ import type {
   ConnectOptions,
   Duration,
   GetOptions,
+  IncrementOptions,
   PutOptions,
   Rights,
   ScanOptions,
@@ -45,6 +46,7 @@ const PAGE_SIZE = 100;
 
 const ARGUMENTS = { key: bytes, value: bytes, by: integer, ttl: duration };
 const LIFETIME = { ttl: duration, keepTtl: flag };
+const BOUNDS = { atLeast: integer, atMost: integer };
 const RANGE = { from: bytes, to: bytes, keysOnly: flag };
 const SCAN = { ...RANGE, after: bytes, limit: count, pageSize: count, reverse: flag, consistency: text };
 const REQUIREMENTS = { require: listOf(record({ key: bytes, revision: integer })) };
@@ -52,7 +54,7 @@ const OPERATIONS = {
   get: listOf(record({ key: bytes })),
   put: listOf(record({ key: bytes, value: bytes }, LIFETIME)),
   delete: listOf(record({ key: bytes })),
-  increment: listOf(record({ key: bytes, by: integer })),
+  increment: listOf(record({ key: bytes, by: integer }, {}, BOUNDS)),
   publish: listOf(record({ topic: text, value: bytes }, { key: bytes })),
 };
 
@@ -163,9 +165,13 @@ export class Client {
     return this.#write("renew", { key, ttl }, options);
   }
 
-  /** Adds `by` to a counter and returns the new value. `ttl` applies only if the call creates the counter. */
-  async increment(key: Bytes, by: bigint | number = 1n, options: TtlOptions = {}): Promise<bigint> {
-    const { value } = await this.#run<{ value: string }>("increment", { key, by }, options, { ttl: duration });
+  /**
+   * Adds `by` to a counter and returns the new value. `ttl` applies only if the call creates the counter. If the result
+   * would violate `atLeast` or `atMost`, the call fails with `Conflict`, and the error's `counter` is the unchanged
+   * value.
+   */
+  async increment(key: Bytes, by: bigint | number = 1n, options: IncrementOptions = {}): Promise<bigint> {
+    const { value } = await this.#run<{ value: string }>("increment", { key, by }, options, { ttl: duration }, BOUNDS);
     return BigInt(value);
   }
 

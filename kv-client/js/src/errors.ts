@@ -24,9 +24,11 @@ export class KvError extends Error {
   readonly kind: ErrorKind;
   /** The outcome of the failed call. `NotApplied` means that the call had no effect and never will. */
   readonly outcome: "NotApplied" | "Unknown" = "NotApplied";
-  /** For a `Conflict`, the key's current revision, or 0 if the key does not exist. */
+  /** For a `Conflict` other than a violated bound, the key's current revision, or 0 if the key does not exist. */
   declare current?: bigint;
-  /** The key that caused a transaction to fail. */
+  /** For a `Conflict` caused by an increment's `atLeast` or `atMost`, the counter's unchanged value. */
+  declare counter?: bigint;
+  /** The key that caused a transaction or an increment to fail. */
   declare key?: string;
   /** How long the server asks the client to wait before retrying, in milliseconds. */
   declare retryAfterMs?: number;

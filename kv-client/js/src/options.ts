@@ -64,9 +64,22 @@ export interface TtlOptions extends CallOptions {
 }
 
 export interface PutOptions extends WriteOptions, TtlOptions {
-  /** Whether to keep the key's existing time to live. By default, a put removes it. */
+  /**
+   * Whether to keep the key's existing time to live, which a put otherwise removes. The put then fails with `Conflict`
+   * if the key does not exist.
+   */
   keepTtl?: boolean;
 }
+
+/** Limits on the result of an increment. An explicit `undefined` throws, so that a mistake does not remove a limit. */
+export interface Bounds {
+  /** The lowest value that a decrement may produce. A positive `by` ignores it. */
+  atLeast?: bigint | number;
+  /** The highest value that an increment may produce. A negative `by` ignores it. */
+  atMost?: bigint | number;
+}
+
+export interface IncrementOptions extends TtlOptions, Bounds {}
 
 export interface RangeOptions extends CallOptions {
   /** Selects keys with this prefix. An explicit `undefined` throws, so that a mistake does not select every key. */
@@ -103,7 +116,7 @@ export interface Transaction {
   get?: readonly { key: Bytes }[];
   put?: readonly { key: Bytes; value: Bytes; ttl?: Duration; keepTtl?: boolean }[];
   delete?: readonly { key: Bytes }[];
-  increment?: readonly { key: Bytes; by: bigint | number }[];
+  increment?: readonly ({ key: Bytes; by: bigint | number } & Bounds)[];
   /** Messages to publish. All must go to the same partition of the same topic. */
   publish?: readonly { topic: string; value: Bytes; key?: Bytes }[];
 }

@@ -47,7 +47,7 @@ export function encode(given: unknown, strict: Rules, optional: Rules = {}, name
 
 export function text(value: unknown, name: string): string {
   check(typeof value === "string", name, "a string");
-  check(!/\p{Surrogate}/u.test(value), name, "free of lone surrogates, which UTF-8 can't hold; see toWellFormed()");
+  check(!/\p{Surrogate}/u.test(value), name, "free of lone surrogates");
   return value;
 }
 
@@ -94,10 +94,13 @@ export function listOf(rule: Rule): Rule {
   };
 }
 
-/** Returns a rule for an object that must have all the `required` properties. */
-export function record(required: Rules, optional?: Rules): Rule {
+/**
+ * Returns a rule for an object that must have all the `required` properties. The `conditions` may be omitted, but
+ * unlike `optional` properties they can't be `undefined`.
+ */
+export function record(required: Rules, optional?: Rules, conditions?: Rules): Rule {
   return (value, name) => {
-    const params = encode(value, required, optional, name);
+    const params = encode(value, { ...required, ...conditions }, optional, name);
     for (const property of Object.keys(required)) {
       check(property in (value as Params), property, `given in ${name}`);
     }
@@ -107,7 +110,7 @@ export function record(required: Rules, optional?: Rules): Rule {
 
 export const timeout: Rule = (value, name) => {
   const fits = typeof value === "number" && value > 0 && value <= LONGEST_TIMEOUT_MS;
-  check(fits, name, `a number of milliseconds such as 5000, above 0 and at most ${LONGEST_TIMEOUT_MS}`);
+  check(fits, name, `a number of milliseconds, above 0 and at most ${LONGEST_TIMEOUT_MS}`);
 };
 
 const signal: Rule = (value, name) => {

@@ -3,7 +3,8 @@
 //
 // Each write to a key takes its own commit. The exception is backlogged increments, which are merged into one request
 // because each call's exact result can still be computed. Without merging, a counter that is incremented faster than
-// the commit rate would fill the client's queue.
+// the commit rate would fill the client's queue. An increment with bounds is never merged, because the cluster must
+// accept or reject it on its own.
 
 import { randomHex, toBytes } from "./bytes.js";
 import { type Call, isTooLate } from "./call.js";
@@ -92,6 +93,7 @@ function mayJoin(first: Call, call: Call): boolean {
   if (call.method !== first.method || call.user !== first.user || first.goesAlone) return false;
 
   if (first.method === "increment") {
+    if (call.params.at_least || call.params.at_most || first.params.at_least || first.params.at_most) return false;
     return call.params.ttl === first.params.ttl && Math.abs(Number(call.params.by)) <= MOST_ADDEND;
   }
   return call.isUncertain ? !!first.isUncertain && !call.batch : !first.isUncertain && call.keepsId === first.keepsId;

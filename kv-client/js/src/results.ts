@@ -179,6 +179,7 @@ export function readError({ message, data }: wire.Failure): KvError {
   const key = field(data, "key");
   if (key) error.key = toText(key);
   if (data.current) error.current = BigInt(data.current);
+  if (data.value) error.counter = BigInt(data.value);
   if (data.retry_after_ms) error.retryAfterMs = data.retry_after_ms;
   return error;
 }

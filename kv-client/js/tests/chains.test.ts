@@ -157,3 +157,18 @@ scripted("increments whose sum overflows are tried one by one", async (script, k
   socket.take("increment").refuse("Invalid");
   assert.equal(socket.take("increment").params.by, "1");
 });
+
+scripted("an increment with a bound is not part of any sum", async (script, kv) => {
+  for (const bounds of [{}, {}, { atLeast: 0 }, { atLeast: 0 }, {}, { atMost: 0 }, {}, {}]) {
+    later(kv.increment("a", -1, bounds));
+  }
+  await script.pass(1_001);
+  const socket = await script.accept();
+
+  for (const expected of [["-2"], ["-1", "0"], ["-1", "0"], ["-1"], ["-1", undefined, "0"], ["-2"]]) {
+    const { params, answer } = socket.take("increment");
+    const [by, atLeast, atMost] = expected;
+    assert.deepEqual([params.by, params.at_least, params.at_most], [by, atLeast, atMost]);
+    answer({ value: "0" });
+  }
+});

@@ -63,6 +63,40 @@ test("text, byte order marks, binary data and large counters come back unchanged
   assert.equal(await kv.increment("counter", -1), 2n ** 62n - 1n);
 });
 
+test("each of many queued sales succeeds or reports the empty stock, and later writes still run", async () => {
+  await kv.put("stock", "3");
+  const sales = Array.from({ length: 5 }, () => later(kv.increment("stock", -1, { atLeast: 0 })));
+  assert.equal(await kv.increment("stock", 10, { atMost: 10 }), 10n);
+
+  assert.deepEqual(await Promise.all(sales.slice(0, 3)), [2n, 1n, 0n]);
+  for (const sale of sales.slice(3)) {
+    await assert.rejects(sale, { kind: "Conflict", outcome: "NotApplied", key: "stock", counter: 0n });
+    assert.equal(await sale.catch((error) => error.current), undefined);
+  }
+});
+
+test("a bound is exact beyond 53 bits, and it or an overflow rejects a whole transaction", async () => {
+  const limit = 2n ** 62n + 1n;
+  assert.equal(await kv.increment("quota", limit, { atMost: limit }), limit);
+
+  const put = [{ key: "upload", value: "" }];
+  const bounded = kv.transact({ put, increment: [{ key: "quota", by: 1, atMost: limit }] });
+  await assert.rejects(bounded, { kind: "Conflict", key: "quota", counter: limit });
+  const overflowing = kv.transact({ put, increment: [{ key: "quota", by: limit }] });
+  await assert.rejects(overflowing, { kind: "Invalid", key: "quota" });
+  await assert.rejects(kv.increment("quota", limit), { kind: "Invalid", key: "quota" });
+  await assert.rejects(kv.increment("quota", 1, { atLeast: 1, atMost: 0 }), { kind: "Invalid" });
+  assert.equal(await kv.get("upload"), undefined);
+});
+
+test("keepTtl does not create a key", async () => {
+  const absent = { kind: "Conflict", outcome: "NotApplied", current: 0n, message: /absent/ };
+  await assert.rejects(kv.put("expired", "", { keepTtl: true }), absent);
+  const put = [{ key: "expired", value: "", keepTtl: true }];
+  await assert.rejects(kv.transact({ put }), { ...absent, key: "expired" });
+  assert.equal(await kv.get("expired"), undefined);
+});
+
 test("a scan crosses pages in both directions", async () => {
   await Promise.all([..."abcde"].map((letter) => kv.put(`scan/${letter}`, letter)));
   async function letters(options: ScanOptions): Promise<string> {

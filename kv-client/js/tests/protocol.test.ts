@@ -72,6 +72,21 @@ test("frames write and read keys", async () => {
   `);
 });
 
+test("frames bound an increment", async () => {
+  const backend = await openBackend();
+  await backend.play(`
+    > {"jsonrpc":"2.0","id":1,"method":"increment","params":{"key":"seats","by":"2","at_most":"2","timeout":"60s"}}
+    < {"jsonrpc":"2.0","id":1,"result":{"value":"2"}}
+    > {"jsonrpc":"2.0","id":2,"method":"increment","params":{"key":"seats","by":"-3","at_least":"0","timeout":"60s"}}
+    < {"jsonrpc":"2.0","id":2,"error":{"code":-32000,"message":"<text>",
+        "data":{"kind":"Conflict","outcome":"NotApplied","key":"seats","value":"2","current":"<absent>"}}}
+    > {"jsonrpc":"2.0","id":3,"method":"transact","params":
+        {"increment":[{"key":"seats","by":"1","at_least":"0","at_most":"2"}],"timeout":"60s"}}
+    < {"jsonrpc":"2.0","id":3,"error":{"code":-32000,"message":"<text>",
+        "data":{"kind":"Conflict","outcome":"NotApplied","key":"seats","value":"2","current":"<absent>"}}}
+  `);
+});
+
 test("frames scan", async () => {
   const backend = await openBackend();
   await backend.play(`
@@ -103,7 +118,7 @@ test("frames run a transaction", async () => {
 
     > {"jsonrpc":"2.0","id":3,"method":"transact","params":
         {"require":[{"key":"price","revision":"#price"}],"get":[{"key":"price"},{"key":"absent"}],
-        "put":[{"key":"order","value":"lamp","ttl":"1h"},{"key":"visit","value":"over","keep_ttl":true}],
+        "put":[{"key":"order","value":"lamp","ttl":"1h"},{"key":"price","value":"8","keep_ttl":true}],
         "delete":[{"key":"basket"}],"increment":[{"key":"sold","by":"1"}],
         "publish":[{"topic":"orders","key":"ada","value":"lamp"}],"timeout":"60s"}}
     < {"jsonrpc":"2.0","id":3,"result":
