@@ -64,6 +64,12 @@ macro_rules! points {
 points! {
     PrepareMetALock: "a cross-shard transaction's `Prepare` found a key already locked, or the lock table full",
     PreparedTwice: "a retried `Prepare` found a key that its own transaction had already locked",
+    ReadLockShared: "a `Prepare` took a read lock on a key that another transaction had locked for reading",
+    SplitMovedSharedLock: "a split moved a key that several transactions had locked for reading",
+    SharedLockLoaded: "a replica loaded a checkpoint in which several transactions had locked one key",
+    LevelRoseUnderReadLock: "a shard began to share read locks while it held an exclusive one",
+    ReaderYielded: "a leader refused a read lock because the key was reserved for a writer",
+    BlockedWriterDidNotYield: "a transaction was exempt from reservations because readers had blocked its own write",
     DecideMetALock: "a cross-shard transaction aborted because a key in its primary shard was locked or had moved",
     StepMetASplit: "a two-phase commit step reached a shard that no longer owned one of its keys",
     ReadWaitedForALock: "a read waited for a transaction's lock",

@@ -92,9 +92,10 @@ impl BackupReader {
     fn collect_record(&mut self, shard: &BackupShard, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if shard.own_key(SPACE_ENTRIES, key).is_some() {
             self.keys += decode_record(record).map(|_| 1)?;
-        } else if let Some(name) = shard.own_key(SPACE_LOCKS, key) {
+        } else if shard.own_key(SPACE_LOCKS, key).is_some() {
+            // The locks of additional readers are in another key space. They hold no writes, so they are not needed.
             // Copy the bytes so that a lock doesn't keep a whole read buffer alive.
-            self.locks.push(KeyLock::decode(Bytes::copy_from_slice(&name), Bytes::copy_from_slice(&record))?);
+            self.locks.push(KeyLock::decode(&Bytes::copy_from_slice(key), Bytes::copy_from_slice(&record))?);
         } else if is_users_key(key) {
             self.users = Users::decode(record)?;
         }

@@ -10,7 +10,7 @@ use super::{
     memtable::tables::Tree,
     record::{codec::child_session_key, token_state},
     sessions::{CachedOutcome, LastApplied, encode_session},
-    transactions::two_phase::Participant,
+    transactions::{locks::Intent, two_phase::Participant},
 };
 use crate::{
     model::{
@@ -192,7 +192,7 @@ impl ShardState {
         let is_own = transaction.keys().all(|key| self.header.owns(key));
         // If this entry has used up its budget for topic commands, report the command as locked. The leader then
         // proposes it again in a later entry.
-        let is_locked = self.locks.blocking(transaction).is_some()
+        let is_locked = self.locks.blocking(transaction, self.header.level).is_some()
             || (transaction.topic.is_some() && !self.writer(tree).may_read_head());
         self.run_once(at, transaction.session, KeyAccess { is_own, is_closed, is_locked }, |state| {
             state.writer(tree).run_transaction(transaction, &[], transaction.bytes())
@@ -306,6 +306,8 @@ impl ShardState {
         if self.header.arc.is_none() {
             return CommandOutcome::WrongShardKind;
         }
+        let starts_sharing = self.header.level < Level::SHARED_LOCKS && level >= Level::SHARED_LOCKS;
+        point!(LevelRoseUnderReadLock if starts_sharing && self.locks().any(|lock| lock.intent == Intent::Keep));
         self.header.level = self.header.level.max(level);
         CommandOutcome::LevelRaised
     }
@@ -363,6 +365,7 @@ impl ShardState {
         }
 
         point!(ShardSplit);
+        point!(SplitMovedSharedLock if self.locks().any(|lock| lock.is_additional && lock.id().position >= split.cut));
         // A client may retry a write after its key has moved, so the child shard needs the cached outcomes.
         for (id, session) in self.sessions.iter() {
             self.memtables.active.set(&child_session_key(split.child, id), Some(&encode_session(session)));

@@ -42,7 +42,7 @@ use self::{
     entries::deadlines::Deadlines,
     memtable::{FrozenMemtable, tables::Memtables},
     meta::shard::MetaShard,
-    record::{SPACE_COMMIT_LIST, SPACE_LOCKS, StateHeader},
+    record::{SPACE_ADDITIONAL_LOCKS, SPACE_COMMIT_LIST, SPACE_LOCKS, StateHeader},
     sessions::{SessionBounds, Sessions},
     transactions::locks::Locks,
 };
@@ -106,10 +106,12 @@ impl ShardState {
         // state.
         for (key, encoded) in resident.into_iter().filter(|(key, _)| !header.is_dropped(key)) {
             match key.first() {
-                Some(&(SPACE_LOCKS | SPACE_COMMIT_LIST)) => locks.restore(&key, encoded)?,
+                Some(&(SPACE_LOCKS | SPACE_ADDITIONAL_LOCKS | SPACE_COMMIT_LIST)) => locks.restore(&key, encoded)?,
                 _ => meta.restore(&key, encoded)?,
             }
         }
+
+        point!(SharedLockLoaded if locks.iter().any(|lock| lock.is_additional));
 
         let memtables = Memtables::default();
         let deadlines = Deadlines::unknown(&header);

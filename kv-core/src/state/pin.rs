@@ -91,7 +91,7 @@ impl ShardState {
     /// Returns whether any key in `range` has a write lock. If so, a cross-shard transaction may have committed a write
     /// that this shard has not applied yet.
     pub(crate) fn is_in_doubt(&self, range: &KeyRange) -> bool {
-        self.locks_within(range, Arc::RING).any(|lock| lock.intent != Intent::Keep)
+        self.write_locks_within(range, Arc::RING).next().is_some()
     }
 }
 

@@ -231,7 +231,7 @@ impl ShardState {
         self.header.offshoots.iter().find(|child| child.arc().contains(position))
     }
 
-    /// Returns the transaction lock on `key`, if any, regardless of whether this shard owns the key.
+    /// Returns the write lock on `key` or one of its read locks, if any, regardless of whether this shard owns the key.
     #[inline]
     #[must_use]
     pub fn lock_of(&self, key: &Key) -> Option<&KeyLock> {
@@ -246,7 +246,7 @@ impl ShardState {
     /// Returns a lock that the single-shard `transaction` has to wait for, if any.
     #[must_use]
     pub fn lock_blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
-        self.locks.blocking(transaction)
+        self.locks.blocking(transaction, self.header.level)
     }
 
     /// Returns whether `lock` is currently held and its key belongs to this shard.
@@ -260,10 +260,11 @@ impl ShardState {
         self.locks.iter().filter(|lock| self.owns(&lock.key))
     }
 
-    /// Returns the transaction locks on keys in `range` that lie both in `arc` and in this shard's own arc, in key
-    /// order.
-    pub fn locks_within<'a>(&'a self, range: &'a KeyRange, arc: Arc) -> impl Iterator<Item = &'a KeyLock> {
-        self.locks.within(range).filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
+    /// Returns the write locks on keys in `range` that lie both in `arc` and in this shard's own arc, in key order.
+    pub fn write_locks_within<'a>(&'a self, range: &'a KeyRange, arc: Arc) -> impl Iterator<Item = &'a KeyLock> {
+        self.locks
+            .write_locks_within(range)
+            .filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
     }
 
     /// Returns the shard's commit list: the locks of the cross-shard transactions that it has recorded as committed.

@@ -77,6 +77,23 @@ pub struct Increment {
     pub bounds: Bounds,
 }
 
+/// The way in which a transaction uses a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// The key is read, or has a requirement.
+    Read,
+    /// The key is put, deleted or incremented, or is the head key of the topic command's partition.
+    Write,
+}
+
+impl Access {
+    /// Returns whether this access conflicts with other transactions' read locks, in a shard that has `level`.
+    #[must_use]
+    pub fn is_exclusive(self, level: Level) -> bool {
+        self == Self::Write || level < Level::SHARED_LOCKS
+    }
+}
+
 /// Determines when a key expires after a put.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lifetime {
@@ -139,6 +156,13 @@ impl Transaction {
     pub fn keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let required = self.requirements.iter().map(|(key, _)| key);
         self.written_keys().chain(required).chain(&self.reads)
+    }
+
+    /// Iterates over the same keys as [`Self::keys`], each with the way in which it is used. A key that is both read and
+    /// written appears with both kinds of access.
+    pub fn accesses(&self) -> impl Iterator<Item = (&Key, Access)> {
+        let writes = self.written_keys().count();
+        self.keys().enumerate().map(move |(at, key)| (key, if at < writes { Access::Write } else { Access::Read }))
     }
 
     /// Iterates over the keys that the transaction writes: first its topic partition's head key, then its counters,

@@ -14,6 +14,7 @@ use crate::{
             two_phase::{AbortReason, Decide, GrantedLock, LockId, Prepare, Resolve, Step, StepAnswer, TransactionId},
         },
         error::{Error, ErrorKind, Outcome, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
+        level::Level,
         types::{Key, Position, Value},
     },
     state::ShardState,
@@ -36,18 +37,21 @@ pub(super) struct CommitAttempt {
     /// Whether the commit request (the `Decide` step) was sent, in which case the transaction may have committed.
     may_commit: bool,
     /// The keys that this read-only transaction holds in the node's [reader queues](super::readers). Other read-only
-    /// transactions on this node wait until it releases them. Empty if the transaction has writes.
+    /// transactions on this node wait until it releases them. Empty if the transaction has writes, or if read locks are
+    /// shared.
     turns: BTreeSet<Key>,
 }
 
 impl CommitAttempt {
     /// Starts a two-phase commit attempt, and returns it along with the first protocol step to send. `primary` is the
-    /// state of the primary shard, which decides the commit.
+    /// state of the primary shard, which decides the commit. `has_reservation` says whether a key is reserved for the
+    /// transaction, because readers blocked an earlier attempt.
     pub(super) fn begin(
         transaction: &Transaction,
         stamp: SessionStamp,
         turns: BTreeSet<Key>,
         primary: Option<&ShardState>,
+        has_reservation: bool,
     ) -> (Self, Step) {
         debug_assert!(turns.is_empty() || transaction.is_read_only(), "only readers take turns");
         let owner = TransactionId::of(transaction, stamp);
@@ -59,7 +63,11 @@ impl CommitAttempt {
         // Keys in the primary shard need no locks, because `Decide` checks and writes them in a single Raft entry.
         let part = transaction.part(|position| arc.is_some_and(|arc| !arc.contains(position)));
 
-        let is_read_only = !turns.is_empty();
+        // Shared read locks can overlap without end, so then every reader must yield. The exception is a transaction
+        // with a reservation of its own: two of them could otherwise wait for each other.
+        let shares_locks = primary.is_some_and(|state| state.level() >= Level::SHARED_LOCKS);
+        point!(BlockedWriterDidNotYield if shares_locks && has_reservation);
+        let yields_to_writers = if shares_locks { !has_reservation } else { !turns.is_empty() };
         let mut attempt = Self {
             stamp,
             owner,
@@ -74,7 +82,7 @@ impl CommitAttempt {
 
         let read_bytes_max = TRANSACTION_BYTES_MAX.saturating_sub(transaction.bytes());
         let step = attempt.second_phase(transaction);
-        (attempt, step.unwrap_or(Step::Prepare(Prepare { owner, part, read_bytes_max, is_read_only })))
+        (attempt, step.unwrap_or(Step::Prepare(Prepare { owner, part, read_bytes_max, yields_to_writers })))
     }
 
     /// Handles the result of the `Prepare` step for `part`, which is one shard's share of the transaction `whole`.

@@ -60,7 +60,7 @@
 //!
 //! - [`transactions`] drives a client's transaction to completion, making more than one [`attempt`] if necessary.
 //!   [`sessions`] provides sessions for clients that have none, and [`readers`] queues read-only transactions that need
-//!   the same keys.
+//!   the same keys, as long as the shards don't share read locks.
 //! - [`step_sender`] delivers a step to its shard's leader. It uses [`own_requests`] if the leader is local, and
 //!   [`relayed_steps`] if the leader is unreachable from this node.
 //! - [`lock_recovery`] cleans up the locks that other coordinators left behind.
@@ -172,7 +172,7 @@ impl Coordinator {
         let Self { transactions, sender, recovery } = self;
         match (ended.purpose, ended.step, ended.result) {
             (StepPurpose::Transaction(number), Step::Prepare(prepare), result) => {
-                if let Some(step) = transactions.handle_prepare_result(number, &prepare, result, cx) {
+                if let Some(step) = transactions.handle_prepare_result(number, &prepare, result, shards, cx) {
                     sender.send(step, StepPurpose::Transaction(number), shards, cx);
                 }
             }

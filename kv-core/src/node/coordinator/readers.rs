@@ -1,9 +1,8 @@
 //! Per-key queues that order this node's read-only transactions when they need to lock the same keys.
 //!
-//! Locks are exclusive, so concurrent readers of a key would abort each other. These queues make them take turns
-//! instead. Readers also wait here while a key's leader has temporarily reserved the key for writers. If they retried
-//! during that time, they would needlessly lock their other keys, and the writers of those keys would then get them
-//! reserved too.
+//! Below level 6, locks are exclusive, so concurrent readers of a key would abort each other. These queues make them
+//! take turns instead, and also wait while a key's leader has reserved the key for writers. From level 6, no reader
+//! queues here.
 //!
 //! Invariant: the queues only delay attempts. They hold the keys of open transactions, whose number is bounded, and the
 //! keys reserved for writers, for up to one second.
@@ -52,10 +51,10 @@ impl ReaderQueues {
     /// read-only transaction, these are the keys that it has to lock. A transaction with writes never queues.
     ///
     /// Below feature level 3, the result is always empty. At those levels, leaders don't make readers yield to writers,
-    /// so a queue of readers could keep a key locked indefinitely.
+    /// so a queue of readers could keep a key locked indefinitely. It is also empty once readers share their locks.
     pub(super) fn keys_to_queue_on(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
-        let takes_turns =
-            |state: &&ShardState| transaction.is_read_only() && state.level() >= Level::READ_ONLY_PREPARES;
+        let levels = Level::READ_ONLY_PREPARES..Level::SHARED_LOCKS;
+        let takes_turns = |state: &&ShardState| transaction.is_read_only() && levels.contains(&state.level());
         let Some(arc) = primary.filter(takes_turns).and_then(ShardState::arc) else { return BTreeSet::new() };
         transaction.keys().filter(|key| !arc.contains(ring::position(key.as_bytes()))).cloned().collect()
     }

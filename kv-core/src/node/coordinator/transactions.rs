@@ -76,6 +76,8 @@ struct OpenTransaction {
     shard: ShardId,
     transaction: Transaction,
     aborts: u64,
+    /// Whether the current attempt was refused a read lock, because the key is reserved for writers.
+    has_yielded: bool,
     phase: Phase,
 }
 
@@ -112,8 +114,15 @@ impl Transactions {
         self.bytes += bytes;
         let &Request { id, shard, deadline, .. } = request;
         let number = cx.unique.next_number();
-        let open =
-            OpenTransaction { request: Some(id), deadline, shard, transaction, aborts: 0, phase: Phase::Opening };
+        let open = OpenTransaction {
+            request: Some(id),
+            deadline,
+            shard,
+            transaction,
+            aborts: 0,
+            has_yielded: false,
+            phase: Phase::Opening,
+        };
         self.open.insert(number, open);
         Ok(number)
     }
@@ -180,7 +189,9 @@ impl Transactions {
         };
 
         self.readers.take(&turns);
-        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, turns, primary);
+        let has_reservation =
+            shards.replicas.get(shard).is_some_and(|replica| replica.has_reservation(&transaction, cx.steady));
+        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, turns, primary, has_reservation);
         self.set_phase(number, Phase::Attempting(Box::new(attempt)));
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
     }
@@ -225,15 +236,22 @@ impl Transactions {
         number: u64,
         prepare: &Prepare,
         result: Result<StepAnswer, ErrorKind>,
+        shards: &mut LocalShards<'_>,
         cx: &mut Context<'_>,
     ) -> Option<Step> {
         let budget_bytes = self.remaining_budget_bytes(cx.settings);
-        let OpenTransaction { transaction, phase, .. } = self.open.get_mut(&number)?;
+        let OpenTransaction { shard, transaction, has_yielded, phase, .. } = self.open.get_mut(&number)?;
         let Phase::Attempting(attempt) = phase else { return None };
         if let Ok(StepAnswer::YieldToWriters(key, micros)) = &result {
             // The key is temporarily reserved for writers. Make its other readers wait on this node, so that they don't
             // needlessly lock their other keys.
             self.readers.reserve_for_writers(key, *micros, cx.steady);
+            // If this transaction is such a writer, its retry needs to know. A client's retry is a new request.
+            if prepare.part.written_keys().any(|written| written == key) {
+                shards.replicas.work_on(*shard, cx, |replica, cx| replica.record_foreign_reservation(key, cx.steady));
+            } else {
+                *has_yielded = true;
+            }
         }
         self.bytes += attempt.handle_prepare_result(transaction, &prepare.part, result, budget_bytes);
         attempt.second_phase(transaction)
@@ -312,6 +330,10 @@ impl Transactions {
             return self.end(number, Err(timed_out(Outcome::NotApplied)), cx.outputs);
         };
         assert!(open.transaction.session.is_none(), "only its caller gives a transaction in a session a new sequence");
+        // Yielding to a writer is no conflict that a longer wait would help with, and the writer is soon through.
+        if std::mem::take(&mut open.has_yielded) {
+            return self.set_phase(number, Phase::BackingOff(1));
+        }
         open.aborts += 1;
         let ticks = 1 + random % (1 + open.aborts).min(BACKOFF_TICKS_MAX);
         self.set_phase(number, Phase::BackingOff(ticks));

@@ -75,21 +75,13 @@ impl Requests {
 
         // A failed lookup must not exit the loop. The entry is applied, so each of its writes still needs a response.
         let mut looked_up = Ok(());
-        for ((waiting, outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
+        for ((waiting, mut outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
             let Some(request) = waiting.unanswered() else { continue };
 
+            self.blocked.record_outcome(command, &mut outcome, machine, cx.steady);
             let met = match outcome {
-                CommandOutcome::Stepped(_) => {
-                    machine
-                        .state()
-                        .inspect(|state| self.blocked.record_blocked_writer(command, &outcome, state, cx.steady));
-                    Ok(None)
-                }
                 // The write hit a lock and had no effect. It waits, and is proposed again when the lock is released.
                 CommandOutcome::Locked => {
-                    machine
-                        .state()
-                        .inspect(|state| self.blocked.record_blocked_writer(command, &outcome, state, cx.steady));
                     let state = machine.state().ok_or_else(|| not_serving(machine));
                     if let Err(error) =
                         state.and_then(|state| self.blocked.block_write(waiting, command, state, cx.settings))
@@ -423,13 +415,13 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
         let mut answered = Ok(());
-        for lock in self.blocked.released_locks(machine).collect::<Vec<_>>() {
-            let (reads, writes) = self.blocked.take(lock);
+        for lock in self.blocked.released_locks(machine).cloned().collect::<Vec<_>>() {
+            let (reads, writes) = self.blocked.take(&lock);
             writes.into_iter().for_each(|queued| self.proposals.queue(queued));
             for blocked in reads {
                 // A range read may have to wait for several older locks in turn. After a key index failure, the
                 // remaining reads are also requeued until the state is reloaded.
-                if let Some(lock) = blocked.next_lock(state).or(answered.is_err().then_some(lock)) {
+                if let Some(lock) = blocked.next_lock(state).or_else(|| answered.is_err().then(|| lock.clone())) {
                     self.blocked.requeue_read(blocked, lock, state);
                     continue;
                 }
@@ -444,7 +436,7 @@ impl Requests {
 
                 answered = self.answer_from(state, &blocked.read, age_micros, consensus, machine, cx);
                 if answered.is_err() {
-                    self.blocked.requeue_read(blocked, lock, state);
+                    self.blocked.requeue_read(blocked, lock.clone(), state);
                 }
             }
         }

@@ -9,7 +9,8 @@ use super::{
     generations::GENERATIONS_MAX,
     header::{DROPPED_MAX, Footer, SplitChild, StateHeader, TERMS_MAX},
     keys::{
-        RecordKey, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS,
+        RecordKey, SPACE_ADDITIONAL_LOCKS, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES,
+        SPACE_NODES, SPACE_SESSIONS,
     },
 };
 use crate::model::{
@@ -111,6 +112,13 @@ pub fn parse_commit_list_key(key: &[u8]) -> Option<(Position, LockId)> {
     let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_COMMIT_LIST])?.as_chunks() else { return None };
     let [primary, position, revision] = [*primary, *position, *revision].map(u64::from_be_bytes);
     Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
+}
+
+/// Parses the record key of an additional reader's lock, and returns the lock's revision and the locked key. Returns
+/// `None` for any other kind of record key.
+pub(crate) fn parse_additional_lock_key(key: &[u8]) -> Option<(Revision, &[u8])> {
+    let (revision, name) = key.strip_prefix(&[SPACE_ADDITIONAL_LOCKS])?.split_first_chunk()?;
+    Some((Revision(u64::from_be_bytes(*revision)), name))
 }
 
 /// Returns the record key under which a shard that is being split stores a copy of `session` for the new child shard

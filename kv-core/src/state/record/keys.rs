@@ -10,6 +10,7 @@
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
 //! | `m` | kind (1 byte), id (8 bytes, big-endian) | see [`meta`](crate::state::meta) | meta shard only, from level 2 on |
 //! | `p` | primary shard's position, lock's position, lock's revision (8 bytes each, big-endian) | empty | until a `Forget` step removes it |
+//! | `r` | lock's revision (8 bytes, big-endian), user key | a read lock that was granted while the key had an `l` record; from level 6 on | until the lock is released |
 //! | `s` | session id (8 bytes, big-endian) | the session and its cached outcomes | until evicted |
 //! | `t` | split child's id, session id (8 bytes each, big-endian) | the session as of the split | until the child serves independently |
 
@@ -19,8 +20,10 @@ use smallvec::SmallVec;
 pub const SPACE_DEADLINES: u8 = b'd';
 /// First byte of the record keys that store user keys and their values.
 pub const SPACE_ENTRIES: u8 = b'k';
-/// First byte of the record keys that store transaction locks.
+/// First byte of the record keys that store transaction locks, at most one for each user key.
 pub const SPACE_LOCKS: u8 = b'l';
+/// First byte of the record keys that store the read locks of a key's additional readers.
+pub const SPACE_ADDITIONAL_LOCKS: u8 = b'r';
 /// First byte of the record keys that store the commit list. A transaction's primary shard uses this list to record
 /// which of the transaction's locks in other shards are committed.
 pub const SPACE_COMMIT_LIST: u8 = b'p';
@@ -38,7 +41,7 @@ pub const SPACE_CHILD_SESSIONS: u8 = b't';
 /// Sessions are also kept in memory, but are handled separately.
 #[must_use]
 pub fn is_resident(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_NODES | SPACE_COMMIT_LIST)))
+    matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_NODES | SPACE_COMMIT_LIST | SPACE_ADDITIONAL_LOCKS)))
 }
 
 /// Returns the number of bytes that a record adds to its shard's data size. Only user entries count; other records

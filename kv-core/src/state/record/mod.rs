@@ -17,7 +17,7 @@ pub(crate) use self::split_child::position_of;
 pub use self::{
     header::{Footer, SESSION_BITS, SplitChild, StateHeader, TERMS_MAX},
     keys::{
-        RecordKey, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LOCKS, SPACE_NODES,
-        SPACE_SESSIONS, data_bytes, is_resident,
+        RecordKey, SPACE_ADDITIONAL_LOCKS, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES,
+        SPACE_LOCKS, SPACE_NODES, SPACE_SESSIONS, data_bytes, is_resident,
     },
 };

@@ -21,9 +21,12 @@
 //! receive the outcomes of another client's writes.
 
 use super::{
-    codec::{deadline_of_key, parse_commit_list_key, session_key},
+    codec::{deadline_of_key, parse_additional_lock_key, parse_commit_list_key, session_key},
     header::{SESSION_BITS, SplitChild, StateHeader},
-    keys::{RecordKey, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LOCKS},
+    keys::{
+        RecordKey, SPACE_ADDITIONAL_LOCKS, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES,
+        SPACE_LOCKS,
+    },
 };
 use crate::{
     membership::bootstrap::configuration,
@@ -123,6 +126,7 @@ impl SplitChild {
 pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
+        (&SPACE_ADDITIONAL_LOCKS, _) => Some(ring::position(parse_additional_lock_key(key)?.1)),
         (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),
         (&SPACE_COMMIT_LIST, _) => Some(parse_commit_list_key(key)?.0),
         _ => None,

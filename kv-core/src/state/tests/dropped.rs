@@ -45,7 +45,7 @@ fn parent() -> Replica {
         digest: 2,
     };
     let part = Transaction { reads: vec![key(1)], ..Transaction::default() };
-    let lock = Step::Prepare(Prepare { owner, part, read_bytes_max: 0, is_read_only: false });
+    let lock = Step::Prepare(Prepare { owner, part, read_bytes_max: 0, yields_to_writers: false });
     replica.apply(
         Term(1),
         &[Command::RaiseLevel(Level::DROPPED_CHILDREN), Command::Write(put(0, b"v")), Command::Step(Box::new(lock))],

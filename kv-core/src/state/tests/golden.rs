@@ -4,7 +4,8 @@ use super::*;
 use crate::{
     model::{
         codec::hex,
-        command::Previous,
+        command::{Previous, RejectedWrite, Transacted},
+        counter::IncrementError,
         types::{NodeId, Position, UserId},
     },
     state::{
@@ -75,6 +76,25 @@ fn a_session() {
     for cut in 0..encoded.len() {
         assert!(decode_session(encoded.slice(..cut)).is_err());
     }
+}
+
+#[test]
+fn a_session_with_violated_bounds() {
+    let error = IncrementError::OutOfBounds { value: -2 };
+    let rejected = Transacted::Rejected(RejectedWrite::Increment(1, error));
+    let mut cached = SequenceMap::default();
+    cached.insert(Sequence(3), CachedOutcome::NotCounted(error));
+    cached.insert(Sequence(4), CachedOutcome::Transacted(Box::new(rejected)));
+    let session = Session::restore(UserId::NOBODY, (LogIndex(9), 2), Sequence(3), cached);
+
+    let encoded = encode_session(&session);
+    assert_eq!(
+        hex(&encoded),
+        "090000000000000002000000030000000000000002000000\
+         03000000000000000ffeffffffffffffff\
+         04000000000000001000000000000000000b01000000feffffffffffffff"
+    );
+    assert_eq!(decode_session(encoded), Ok(session));
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn writes_of_clients() -> [Command; 3] {
         user: UserId::NOBODY,
         digest: 2,
     };
-    let prepare = Prepare { owner, part: putting("client"), read_bytes_max: 0, is_read_only: false };
+    let prepare = Prepare { owner, part: putting("client"), read_bytes_max: 0, yields_to_writers: false };
     [
         Command::Write(Write { key: key(0), action, condition, return_previous: false, session: None }),
         Command::Transact(Box::new(putting("client"))),

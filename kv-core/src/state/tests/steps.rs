@@ -16,7 +16,7 @@ use crate::{
     state::{
         record::codec::commit_list_key,
         sessions::SESSION_OPEN_MAX,
-        transactions::locks::{COMMIT_LIST_LOCKS_MAX, Intent, KeyLock, LOCK_BYTES_MAX},
+        transactions::locks::{COMMIT_LIST_LOCKS_MAX, Intent, KeyLock, LOCK_BYTES, LOCK_BYTES_MAX},
     },
 };
 
@@ -56,7 +56,7 @@ fn lock_bytes_are_limited_and_freed_on_release() {
             owner: owner(number),
             part: putting(number, VALUE_BYTES_MAX),
             read_bytes_max: 0,
-            is_read_only: false,
+            yields_to_writers: false,
         })
     };
     let granted = (1..100).map_while(|number| match run(&mut replica, prepare(number)) {
@@ -69,10 +69,77 @@ fn lock_bytes_are_limited_and_freed_on_release() {
     assert!(matches!(run(&mut replica, prepare(100)), StepAnswer::Granted(_)));
 
     let part = Transaction { reads: vec![name(1)], ..Transaction::default() };
-    let reading =
-        Step::Prepare(Prepare { owner: owner(101), part, read_bytes_max: VALUE_BYTES_MAX - 1, is_read_only: false });
+    let reading = Step::Prepare(Prepare {
+        owner: owner(101),
+        part,
+        read_bytes_max: VALUE_BYTES_MAX - 1,
+        yields_to_writers: false,
+    });
     assert_eq!(run(&mut replica, reading), StepAnswer::NotGranted(AbortReason::TooLarge));
     assert_eq!(replica.state.lock_of(&name(1)), None);
+}
+
+fn reading(sequence: usize, number: usize) -> Step {
+    let part = Transaction { reads: vec![name(number)], ..Transaction::default() };
+    Step::Prepare(Prepare { owner: owner(sequence), part, read_bytes_max: 100, yields_to_writers: true })
+}
+
+fn granted(answer: StepAnswer) -> Option<LockId> {
+    if let StepAnswer::Granted(granted) = answer { Some(granted[0].id()) } else { None }
+}
+
+#[test]
+fn readers_join_a_lock_from_before_the_upgrade_and_a_write_waits_for_all() {
+    let mut replica = shard();
+    replica.apply(Term(1), &[Command::RaiseLevel(Level(5))]);
+    let old = granted(run(&mut replica, reading(1, 7))).unwrap();
+    assert_eq!(run(&mut replica, reading(2, 7)), StepAnswer::NotGranted(AbortReason::Aborted));
+
+    replica.apply(Term(1), &[Command::RaiseLevel(Level::SHARED_LOCKS)]);
+    let mut locks = vec![old];
+    locks.extend((2..5).map(|sequence| granted(run(&mut replica, reading(sequence, 7))).unwrap()));
+    for (sequence, lock) in (1..).zip(&locks) {
+        assert_eq!(granted(run(&mut replica, reading(sequence, 7))), Some(*lock), "a retry finds its own lock");
+    }
+
+    let put = [Command::Transact(Box::new(putting(7, 1)))];
+    for lock in locks {
+        assert_eq!(replica.apply_only(Term(1), &put), [CommandOutcome::Locked]);
+        run(&mut replica, Step::Finish(vec![(lock, Resolution::Abort)]));
+    }
+    assert!(matches!(replica.apply_only(Term(1), &put)[..], [CommandOutcome::Transacted(_)]));
+}
+
+#[test]
+fn the_limit_on_lock_bytes_bounds_the_readers_of_a_key() {
+    let mut replica = shard();
+    replica.apply(Term(1), &[Command::RaiseLevel(Level::SHARED_LOCKS)]);
+    let long = Key::new(vec![b'k'; 4_000]).unwrap();
+    let part = Transaction { reads: vec![long], ..Transaction::default() };
+    let prepare = |sequence| {
+        Step::Prepare(Prepare {
+            owner: owner(sequence),
+            part: part.clone(),
+            read_bytes_max: 0,
+            yields_to_writers: true,
+        })
+    };
+    let locks: Vec<_> = (1..).map_while(|sequence| granted(run(&mut replica, prepare(sequence)))).collect();
+    assert_eq!(locks.len(), LOCK_BYTES_MAX / (LOCK_BYTES + 4_000));
+    run(&mut replica, Step::Finish(vec![(locks[100], Resolution::Abort)]));
+    assert!(granted(run(&mut replica, prepare(10_000))).is_some());
+}
+
+#[test]
+fn an_additional_lock_record_must_hold_a_read_lock_with_the_revision_in_its_key() {
+    let lock =
+        KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent: Intent::Keep, is_additional: true };
+    let (key, record) = lock.record();
+    assert_eq!(KeyLock::decode(&key, record.clone()), Ok(lock.clone()));
+    assert!(KeyLock::decode(&key.slice(..9), record.clone()).is_err());
+    assert!(KeyLock::decode(&key.slice(..5), record).is_err());
+    assert!(KeyLock::decode(&key, KeyLock { revision: Revision(5), ..lock.clone() }.record().1).is_err());
+    assert!(KeyLock::decode(&key, KeyLock { intent: Intent::Delete, ..lock }.record().1).is_err());
 }
 
 #[test]
@@ -125,8 +192,13 @@ fn an_abort_raises_the_floor_up_to_its_own_sequence() {
 fn stored_records_match_golden_bytes() {
     let owned = "0100000000000000000000000000000002000000000000000103";
     let intent = Intent::Put(Value::new("v").unwrap(), Ttl::from_millis(5).ok().into());
-    let (key, record) = KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent }.record();
+    let (key, record) =
+        KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent, is_additional: false }.record();
     assert_eq!((&key[..], hex(&record)), (&b"l7"[..], format!("{owned}04020576")));
+    let reader =
+        KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent: Intent::Keep, is_additional: true };
+    let (key, record) = reader.record();
+    assert_eq!((hex(&key), hex(&record)), ("72000000000000000437".to_owned(), format!("{owned}0400")));
     let lock = LockId { position: Position(2), revision: Revision(3) };
     assert_eq!(hex(&commit_list_key(Position(1), lock)), "70000000000000000100000000000000020000000000000003");
 
@@ -135,7 +207,12 @@ fn stored_records_match_golden_bytes() {
     let locked = "020000000000000003";
     let steps = [
         (
-            Step::Prepare(Prepare { owner: owner(3), part: putting(7, 1), read_bytes_max: 9, is_read_only: false }),
+            Step::Prepare(Prepare {
+                owner: owner(3),
+                part: putting(7, 1),
+                read_bytes_max: 9,
+                yields_to_writers: false,
+            }),
             format!("01{owned}{part}09"),
         ),
         (

@@ -4,6 +4,12 @@
 //! Both are stored as ordinary records, so digests, checkpoints and splits cover them. The state also keeps all of them
 //! in memory. That includes the records of a split child until they are dropped or discarded, because a recovery may
 //! give the child's arc back to the parent.
+//!
+//! A key has either one write lock or any number of read locks, each with its own [`LockId`]. Below level 6 it has at
+//! most one lock of either kind. A lock is stored under its key alone if that record is free. Only a reader that finds
+//! the record taken gets an *additional* record, so an uncontended key reuses one record key.
+//!
+//! Invariant: no operation on a key visits all of its readers, because there can be thousands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,6 +23,7 @@ use crate::{
         codec::{CodecError, Reader, put_u8, put_varint},
         command::{
             Lifetime, Transaction,
+            transaction::Access,
             two_phase::{LockId, TransactionId},
         },
         level::Level,
@@ -28,8 +35,8 @@ use crate::{
     state::{
         memtable::Memtable,
         record::{
-            SPACE_LOCKS,
-            codec::{commit_list_key, parse_commit_list_key},
+            SPACE_ADDITIONAL_LOCKS, SPACE_LOCKS,
+            codec::{commit_list_key, parse_additional_lock_key, parse_commit_list_key},
         },
     },
 };
@@ -54,12 +61,15 @@ pub struct KeyLock {
     pub revision: Revision,
     /// The change to apply to the key if the transaction commits.
     pub intent: Intent,
+    /// Whether this is a read lock that is stored under its revision and key, because another reader had the key's own
+    /// lock record.
+    pub is_additional: bool,
 }
 
 /// The pending change that a lock applies to its key if the transaction commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// Leaves the key unchanged. A lock with this intent does not block reads.
+    /// Leaves the key unchanged. A lock with this intent is a *read lock*, and does not block reads.
     Keep,
     /// Deletes the key.
     Delete,
@@ -94,10 +104,20 @@ impl KeyLock {
                 out.extend_from_slice(value.as_bytes());
             }
         }
-        (lock_key(&self.key).into(), out.into())
+        (self.record_key().into(), out.into())
     }
 
-    pub(crate) fn decode(name: Bytes, record: Bytes) -> Result<Self, CodecError> {
+    fn record_key(&self) -> Vec<u8> {
+        let name = &self.key.as_bytes()[..];
+        if self.is_additional {
+            [&[SPACE_ADDITIONAL_LOCKS], &self.revision.0.to_be_bytes()[..], name].concat()
+        } else {
+            [&[SPACE_LOCKS], name].concat()
+        }
+    }
+
+    /// Decodes a lock from its record's key and value. The record key must be in one of the two key spaces for locks.
+    pub(crate) fn decode(record_key: &Bytes, record: Bytes) -> Result<Self, CodecError> {
         const NO_LOCK: CodecError = CodecError("a lock");
         let mut reader = Reader::new(record);
         let owner = TransactionId::decode(&mut reader)?;
@@ -115,7 +135,14 @@ impl KeyLock {
             3 => Intent::Put(Value::new(reader.rest()).map_err(|_| NO_LOCK)?, Lifetime::Kept),
             _ => return Err(NO_LOCK),
         };
-        Ok(Self { key: Key::new(name).map_err(|_| NO_LOCK)?, owner, revision, intent })
+
+        let (name, is_additional) = match (record_key.split_first(), parse_additional_lock_key(record_key)) {
+            (Some((&SPACE_LOCKS, name)), _) => (name, false),
+            (_, Some((stored, name))) if stored == revision && intent == Intent::Keep => (name, true),
+            _ => return Err(NO_LOCK),
+        };
+        let key = Key::new(record_key.slice_ref(name)).map_err(|_| NO_LOCK)?;
+        Ok(Self { key, owner, revision, intent, is_additional })
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -124,16 +151,16 @@ impl KeyLock {
     }
 }
 
-fn lock_key(key: &Key) -> Vec<u8> {
-    [&[SPACE_LOCKS], &key.as_bytes()[..]].concat()
-}
-
 /// A shard's in-memory table of transaction locks. Also holds its commit list: the locks in other shards that belong to
 /// transactions which this shard committed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
+    /// The locks that are stored under their key alone. These include all write locks.
     by_key: BTreeMap<Bytes, KeyLock>,
-    keys: BTreeMap<LockId, Bytes>,
+    /// The additional read locks of each key that has any.
+    additional: BTreeMap<Bytes, BTreeMap<TransactionId, KeyLock>>,
+    /// The key and the owner of every lock.
+    by_id: BTreeMap<LockId, (Bytes, TransactionId)>,
     bytes: usize,
     commit_list: BTreeSet<(Position, LockId)>,
 }
@@ -142,49 +169,92 @@ impl Locks {
     /// Decodes a stored record and adds it to the in-memory lock table. The record is either a lock in this shard, or
     /// an entry in the list of committed locks in other shards.
     pub(crate) fn restore(&mut self, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
-        if key.first() != Some(&SPACE_LOCKS) {
+        if !matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_ADDITIONAL_LOCKS))) {
             let listed = parse_commit_list_key(key).filter(|_| record.is_empty());
             self.commit_list.insert(listed.ok_or(CodecError("a lock of the list"))?);
             return Ok(());
         }
-        let lock = KeyLock::decode(key.slice(1..), record)?;
-        self.remove_from_memory(key);
+
+        let lock = KeyLock::decode(key, record)?;
+        let name = lock.key.as_bytes().clone();
         self.bytes += lock.bytes();
-        self.keys.insert(lock.id(), lock.key.as_bytes().clone());
-        self.by_key.insert(lock.key.as_bytes().clone(), lock);
-        Ok(())
+        self.by_id.insert(lock.id(), (name.clone(), lock.owner));
+        let replaced = if lock.is_additional {
+            self.additional.entry(name).or_default().insert(lock.owner, lock)
+        } else {
+            self.by_key.insert(name, lock)
+        };
+        if replaced.is_some() { Err(CodecError("one lock for each reader of a key")) } else { Ok(()) }
     }
 
     /// Removes the lock or commit list entry with this record key from memory. Ignores other record keys.
     pub(crate) fn remove_from_memory(&mut self, key: &[u8]) {
-        if let Some(lock) = key.strip_prefix(&[SPACE_LOCKS]).and_then(|name| self.by_key.remove(name)) {
-            self.keys.remove(&lock.id());
+        let lock = match key.strip_prefix(&[SPACE_LOCKS]) {
+            Some(name) => self.by_key.remove(name),
+            None => self.remove_additional(key),
+        };
+        if let Some(lock) = lock {
+            self.by_id.remove(&lock.id());
             self.bytes -= lock.bytes();
         } else if let Some(listed) = parse_commit_list_key(key) {
             self.commit_list.remove(&listed);
         }
-        debug_assert!(!self.by_key.is_empty() || self.bytes == 0, "the last lock takes the last bytes along");
+        debug_assert!(!self.is_empty() || self.bytes == 0, "the last lock takes the last bytes along");
+    }
+
+    fn remove_additional(&mut self, record_key: &[u8]) -> Option<KeyLock> {
+        let (revision, name) = parse_additional_lock_key(record_key)?;
+        let id = LockId { position: ring::position(name), revision };
+        let owner = self.get(id).filter(|lock| lock.key.as_bytes() == name)?.owner;
+        let readers = self.additional.get_mut(name)?;
+        let lock = readers.remove(&owner);
+        if readers.is_empty() {
+            self.additional.remove(name);
+        }
+        lock
     }
 
     /// Removes from memory all locks and commit list entries whose record key satisfies `is_gone`.
     pub(crate) fn remove_from_memory_if(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
-        let gone: Vec<_> = self.iter().map(|lock| lock_key(&lock.key)).filter(|key| is_gone(key)).collect();
+        let gone: Vec<_> = self.iter().map(KeyLock::record_key).filter(|key| is_gone(key)).collect();
         gone.iter().for_each(|key| self.remove_from_memory(key));
         self.commit_list.retain(|(primary, lock)| !is_gone(&commit_list_key(*primary, *lock)));
     }
 
-    /// Returns the lock on `key`, if there is one.
     #[inline]
-    pub(crate) fn of(&self, key: &Key) -> Option<&KeyLock> {
-        if self.by_key.is_empty() { None } else { self.by_key.get(key.as_bytes()) }
+    fn is_empty(&self) -> bool {
+        self.by_key.is_empty() && self.additional.is_empty()
     }
 
-    /// Returns a lock that blocks the transaction, if any: a lock on one of its keys, or in the topic partition that it
-    /// operates on.
-    pub(crate) fn blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
+    /// Returns the write lock on `key`, or one of its read locks. Returns `None` if the key is not locked.
+    #[inline]
+    pub(crate) fn of(&self, key: &Key) -> Option<&KeyLock> {
+        if self.is_empty() { None } else { self.conflicting(key, true).next() }
+    }
+
+    /// Iterates over the locks that conflict with an access to `key`. An exclusive access conflicts with every lock,
+    /// and any other access only with a write lock.
+    pub(super) fn conflicting(&self, key: &Key, is_exclusive: bool) -> impl Iterator<Item = &KeyLock> + use<'_> {
+        let first = self.by_key.get(key.as_bytes()).filter(|lock| is_exclusive || lock.intent != Intent::Keep);
+        let additional = self.additional.get(key.as_bytes()).filter(|_| is_exclusive);
+        first.into_iter().chain(additional.into_iter().flat_map(BTreeMap::values))
+    }
+
+    /// Iterates over the locks that `owner` holds on the key `name`. There is at most one, unless the state is corrupt.
+    pub(super) fn held_by(&self, name: &Bytes, owner: &TransactionId) -> impl Iterator<Item = &KeyLock> + use<'_> {
+        let first = self.by_key.get(name).filter(|lock| lock.owner == *owner);
+        first.into_iter().chain(self.additional.get(name).and_then(|readers| readers.get(owner)))
+    }
+
+    /// Returns a lock that blocks the transaction in a shard that has `level`, if any: a conflicting lock on one of its
+    /// keys, or any lock in the topic partition that it operates on.
+    pub(crate) fn blocking(&self, transaction: &Transaction, level: Level) -> Option<&KeyLock> {
         // Fast path: a shard usually has no locks, so no key needs to be looked up.
-        self.by_key.first_key_value()?;
-        transaction.keys().find_map(|key| self.of(key)).or_else(|| self.in_partition_of(transaction))
+        if self.is_empty() {
+            return None;
+        }
+        let conflict = |(key, access): (&Key, Access)| self.conflicting(key, access.is_exclusive(level)).next();
+        transaction.accesses().find_map(conflict).or_else(|| self.in_partition_of(transaction))
     }
 
     /// Returns a lock in the topic partition that the transaction operates on, if any. A topic command computes its
@@ -197,8 +267,10 @@ impl Locks {
     pub(crate) fn in_partition(&self, partition: &Partition) -> Option<&KeyLock> {
         // All keys of a partition share a prefix, so only the first lock at or after that prefix needs checking.
         let prefix = partition.prefix();
-        let (key, lock) = self.by_key.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
-        key.starts_with(prefix).then_some(lock)
+        let onwards = (Bound::Included(prefix), Bound::Unbounded);
+        let first = self.by_key.range::<[u8], _>(onwards).next().map(|(_, lock)| lock);
+        let additional = self.additional.range::<[u8], _>(onwards).next().and_then(|(_, locks)| locks.values().next());
+        first.into_iter().chain(additional).find(|lock| lock.key.as_bytes().starts_with(prefix))
     }
 
     /// Returns whether a key's expiry must be deferred because a transaction has locked the key. Expiring a topic's key
@@ -215,22 +287,26 @@ impl Locks {
 
     /// Returns whether the lock with this id is currently held.
     pub(crate) fn has(&self, lock: LockId) -> bool {
-        self.keys.contains_key(&lock)
+        self.by_id.contains_key(&lock)
     }
 
-    pub(crate) fn get(&self, lock: LockId) -> Option<&KeyLock> {
-        self.by_key.get(self.keys.get(&lock)?)
+    pub(crate) fn get(&self, id: LockId) -> Option<&KeyLock> {
+        let (name, owner) = self.by_id.get(&id)?;
+        self.held_by(name, owner).find(|lock| lock.revision == id.revision)
     }
 
-    /// Iterates over all locks in ascending key order.
+    /// Iterates over all locks.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &KeyLock> {
-        self.by_key.values()
+        self.by_key.values().chain(self.additional.values().flat_map(BTreeMap::values))
     }
 
-    /// Iterates over the locks on keys in `range`, in ascending key order.
-    pub(crate) fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyLock> {
+    /// Iterates over the write locks on keys in `range`, in ascending key order.
+    pub(crate) fn write_locks_within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyLock> {
         let locks = self.by_key.range::<[u8], _>((Bound::Included(&range.from[..]), Bound::Unbounded));
-        locks.take_while(|(key, _)| range.contains(key)).map(|(_, lock)| lock)
+        locks
+            .take_while(|(key, _)| range.contains(key))
+            .map(|(_, lock)| lock)
+            .filter(|lock| lock.intent != Intent::Keep)
     }
 
     /// Returns whether `bytes` more bytes of locks would fit within [`LOCK_BYTES_MAX`].
@@ -246,18 +322,28 @@ impl Locks {
 
     /// Takes a lock and writes its record to the memtable. The in-memory lock shares its buffer with that record, so
     /// that it does not keep the whole log entry alive.
-    pub(super) fn lock(&mut self, records: &mut Memtable, lock: &KeyLock) {
-        assert!(self.of(&lock.key).is_none(), "a key has one lock at most");
-        let (key, record) = lock.record();
-        records.set(&key, Some(&record));
-        self.restore(&key, record).expect("the record was just encoded");
-        debug_assert_eq!(self.of(&lock.key), Some(lock), "a lock comes back from its record as it went");
+    pub(super) fn lock(
+        &mut self,
+        records: &mut Memtable,
+        key: &Key,
+        owner: TransactionId,
+        revision: Revision,
+        intent: Intent,
+    ) {
+        let conflict = self.conflicting(key, intent != Intent::Keep).next();
+        assert!(conflict.is_none(), "a key has one write lock, or only read locks");
+        let is_additional = self.by_key.contains_key(key.as_bytes());
+        let lock = KeyLock { key: key.clone(), owner, revision, intent, is_additional };
+        let (record_key, record) = lock.record();
+        records.set(&record_key, Some(&record));
+        self.restore(&record_key, record).expect("the record was just encoded, and its owner had no lock on the key");
+        debug_assert_eq!(self.get(lock.id()), Some(&lock), "a lock comes back from its record as it went");
     }
 
     /// Releases a lock and deletes its record. Returns the lock, or `None` if it was not held.
     pub(super) fn unlock(&mut self, records: &mut Memtable, id: LockId) -> Option<KeyLock> {
-        let lock = self.by_key.get(self.keys.get(&id)?)?.clone();
-        let key = lock_key(&lock.key);
+        let lock = self.get(id)?.clone();
+        let key = lock.record_key();
         records.set(&key, None);
         self.remove_from_memory(&key);
         assert!(!self.has(id), "a second `Finish` finds no lock, so the write is done once");

@@ -16,6 +16,7 @@ use crate::{
     model::{
         command::{
             CommandOutcome, Lifetime, counter,
+            transaction::Access,
             two_phase::{
                 AbortReason, Change, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step,
                 StepAnswer, StepOutcome, TransactionId,
@@ -90,7 +91,10 @@ impl Participant<'_> {
         let keys: BTreeSet<&Key> = part.keys().collect();
 
         // A `Prepare` never waits for a lock, so transactions cannot deadlock: the later one aborts.
-        let is_taken = keys.iter().any(|key| self.locks.of(key).is_some_and(|lock| lock.owner != *owner));
+        let level = self.writer.header.level;
+        let is_taken = part.accesses().any(|(key, access)| {
+            self.locks.conflicting(key, access.is_exclusive(level)).any(|lock| lock.owner != *owner)
+        });
         if is_taken
             || !self
                 .locks
@@ -143,14 +147,12 @@ impl Participant<'_> {
             let is_written = intent != Intent::Keep;
             // A retried `Prepare` must return the same locks, because the `Decide` may list the locks from the first
             // response.
-            let held = self.locks.of(&key).map(|lock| lock.revision);
+            let held = self.locks.held_by(key.as_bytes(), owner).next().map(|lock| lock.revision);
             point!(PreparedTwice if held.is_some());
             let revision = held.unwrap_or_else(|| {
+                point!(ReadLockShared if self.locks.of(&key).is_some());
                 let revision = self.writer.header.next_revision();
-                self.locks.lock(
-                    &mut self.writer.memtables.active,
-                    &KeyLock { key: key.clone(), owner: *owner, revision, intent },
-                );
+                self.locks.lock(&mut self.writer.memtables.active, &key, *owner, revision, intent);
                 revision
             });
             GrantedLock { key, revision, is_written, entry }
@@ -177,12 +179,15 @@ impl Participant<'_> {
         };
 
         // Keys without a granted lock belong to the primary shard. They were never locked for this transaction, so it
-        // can only commit if no other transaction holds a lock on them.
+        // can only commit if no other transaction holds a conflicting lock on them.
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
         // A split may have moved one of the primary shard's keys to another shard since the transaction started.
-        let is_free = |key: &Key| self.writer.header.owns(key) && self.locks.of(key).is_none();
+        let level = self.writer.header.level;
+        let is_free = |(key, access): (&Key, Access)| {
+            self.writer.header.owns(key) && self.locks.conflicting(key, access.is_exclusive(level)).next().is_none()
+        };
         let is_blocked = is_full || self.locks.in_partition_of(transaction).is_some();
-        let done = if is_blocked || !transaction.keys().filter(|key| is_own(key)).all(is_free) {
+        let done = if is_blocked || !transaction.accesses().filter(|(key, _)| is_own(key)).all(is_free) {
             point!(DecideMetALock);
             AbortReason::Aborted.into()
         } else {

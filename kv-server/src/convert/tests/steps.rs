@@ -38,7 +38,9 @@ pub(super) fn step(random: &mut Rng) -> Step {
     let bytes = random.usize(..1 << 21);
 
     match random.u32(..5) {
-        0 => Step::Prepare(Prepare { owner, part: transaction, read_bytes_max: bytes, is_read_only: random.bool() }),
+        0 => {
+            Step::Prepare(Prepare { owner, part: transaction, read_bytes_max: bytes, yields_to_writers: random.bool() })
+        }
         1 => Step::Decide(Decide { stamp: owner.stamp(), transaction, bytes, granted: some(random, granted) }),
         2 => Step::Resolve(Resolve {
             owner,

@@ -9,6 +9,8 @@
 //! | write options | `async`, `prev`, `if=absent`, `if=3` (a revision), `session=1/2/1` (session, sequence number, floor) |
 //! | `get 1 a [bounded=100] [stale]` | sends a read, linearizable by default; the maximum age is in ms |
 //! | read and write options | `epoch=2`, `within=100` (timeout in ms; 5 s by default) |
+//! | `prepare 1 a owner=2`, `prepare 1 a=1 owner=2` | sends the `Prepare` step of transaction 2, which reads or writes `a` |
+//! | `finish 1 a revision=3 [commit]` | sends a `Finish` step that aborts or commits the lock with that revision |
 //! | `open 1` | opens a session |
 //! | `wait 1 4@2` | checks whether the async write at index 4, term 2 is durable |
 //! | `snapshot 1` | requests a snapshot of all keys from node 1, which must lead the meta shard |
@@ -44,10 +46,14 @@
 use bytes::Bytes;
 use kv_core::{
     backup::{BackupNotes, BackupRequest, NotesUpdate, Restore},
-    command::{Action, ClusterCommand, Condition, SessionStamp, Write},
+    command::{
+        Action, ClusterCommand, Condition, Lifetime, Mutation, SessionStamp, Transaction, Write,
+        two_phase::{LockId, Prepare, Resolution, Step, TransactionId},
+    },
     io::{Answer, Consistency, Input, Operation, SnapshotRequest},
     message::{Heartbeat, PeerMessage, RaftMessage, RaftMessageKind},
     range::KeyRange,
+    ring,
     settings::Settings,
     shard_map::Standing,
     snapshot::{SnapshotAnswer, SnapshotId},
@@ -178,9 +184,8 @@ fn set(settings: &mut Settings, name: &str, value: u64) -> Result<(), String> {
 pub fn run_command(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let Some(command) = words.first() else { return Ok(()) };
     match *command {
-        "put" | "del" | "get" | "open" | "wait" | "transfer" | "snapshot" | "close" | "restore" => {
-            request(cluster, words)
-        }
+        "put" | "del" | "get" | "open" | "wait" | "transfer" | "snapshot" | "close" | "restore" | "prepare"
+        | "finish" => request(cluster, words),
         "fill" => fill(cluster, words),
         "raise" | "join" | "plan" | "stand" => change_members(cluster, words),
         "crowd" => open_sessions(cluster, words),
@@ -227,6 +232,12 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
                 NotesUpdate { notes: BackupNotes { restore, ..BackupNotes::default() }, ..NotesUpdate::default() };
             Operation::Backup(Box::new(BackupRequest::Note(note)))
         }
+        "prepare" => prepare(what, parse("owner").ok_or("it is prepare N key[=value] owner=N")??)?,
+        "finish" => {
+            let revision = Revision(parse("revision").ok_or("it is finish N key revision=N")??);
+            let lock = LockId { position: ring::position(what.as_bytes()), revision };
+            Operation::Step(Box::new(Step::Finish(vec![(lock, Resolution::of(options.contains(&"commit")))])))
+        }
         "open" => Operation::OpenSession(UserId::NOBODY, None),
         "wait" => Operation::WaitDurable { token: token(what)? },
         _ => Operation::TransferLeader { to: NodeId(number(words, 2)?) },
@@ -237,6 +248,23 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let millis = parse("within").transpose()?.unwrap_or(DEADLINE_MILLIS);
     cluster.submit(node, shard, parse("epoch").transpose()?.map(Epoch), millis, operation);
     Ok(())
+}
+
+/// Builds the `Prepare` step of the transaction with the sequence number `owner`. `what` is `key` for a read, or
+/// `key=value` for a put.
+fn prepare(what: &str, owner: u64) -> Result<Operation, String> {
+    let mut part = Transaction::default();
+    match what.split_once('=') {
+        Some((name, value)) => {
+            part.mutations.push(Mutation { key: key(name)?, put: Some((value_of(value)?, Lifetime::Forever)) })
+        }
+        None => part.reads.push(key(what)?),
+    }
+    let stamp =
+        SessionStamp { session: SessionId(1), sequence: Sequence(owner), floor: Sequence(0), user: UserId::NOBODY };
+    let owner = TransactionId::of(&part, stamp);
+    let prepare = Prepare { owner, part, read_bytes_max: 1_024, yields_to_writers: true };
+    Ok(Operation::Step(Box::new(Step::Prepare(prepare))))
 }
 
 /// Returns the id of the snapshot that an earlier request in the script opened. `opening` is that request's number,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    command::{Action, ClusterOutcome, Command, Condition, Previous, Write, decode_batch},
+    command::{Action, ClusterOutcome, Command, Condition, Previous, Write, decode_batch, two_phase::StepAnswer},
     configuration::{ConfigurationChange, ConfigurationStep},
     error::{Error, Outcome},
     io::{Answer, Notice},
@@ -337,6 +337,14 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
         Ok(Answer::Lost) => "lost".to_owned(),
         Ok(Answer::Forgotten) => "too old to be known".to_owned(),
 
+        Ok(Answer::Stepped(answer)) => match &**answer {
+            StepAnswer::Granted(granted) => {
+                let revisions: Vec<_> = granted.iter().map(|lock| lock.revision.to_string()).collect();
+                format!("locked at revision {}", revisions.join(", "))
+            }
+            StepAnswer::YieldToWriters(key, _) => format!("{} is reserved for writers", key.as_bytes().escape_ascii()),
+            other => format!("{other:?}"),
+        },
         Ok(Answer::Backup(answer)) => format!("{answer:?}"),
         Ok(Answer::Snapshot(answer)) => match &**answer {
             SnapshotAnswer::Table(table) => {

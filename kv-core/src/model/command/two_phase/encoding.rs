@@ -25,8 +25,8 @@ impl Step {
     /// Appends the encoded step to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Prepare(Prepare { owner, part, read_bytes_max, is_read_only }) => {
-                put_u8(out, if *is_read_only { 6 } else { 1 });
+            Self::Prepare(Prepare { owner, part, read_bytes_max, yields_to_writers }) => {
+                put_u8(out, if *yields_to_writers { 6 } else { 1 });
                 owner.encode(out);
                 part.encode_steps(out);
                 put_varint(out, *read_bytes_max as u64);
@@ -75,7 +75,7 @@ impl Step {
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
             tag @ (1 | 6) => Self::Prepare(Prepare {
-                is_read_only: tag == 6,
+                yields_to_writers: tag == 6,
                 owner: TransactionId::decode(reader)?,
                 part: Transaction::decode_steps(reader)?,
                 read_bytes_max: decode_bounded_size(reader)?,

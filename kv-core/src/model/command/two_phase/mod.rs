@@ -13,6 +13,9 @@
 //! | [`Step::Finish`] | each other shard | Releases locks. Applies the write of each lock that is on the commit list, and discards the other writes. |
 //! | [`Step::Forget`] | primary | Removes finished locks from the commit list. |
 //!
+//! From level 6, transactions that only read a key share it. Each takes its own lock, and `Decide` ignores read locks on
+//! the keys that it only reads. A put, delete or increment conflicts with every lock, even if it would change nothing.
+//!
 //! `Decide` and `Resolve` go through the same Raft log, so whichever is applied first wins, and the other returns the
 //! winner's outcome. A transaction is *undecided* while the primary shard knows its session, its sequence number is not
 //! below the session's floor, and the session has no outcome for it.
@@ -112,9 +115,10 @@ pub struct Prepare {
     pub part: Transaction,
     /// Maximum total size of the values that the transaction may read in this shard, in bytes.
     pub read_bytes_max: usize,
-    /// Whether the whole transaction is read-only, in which case the leader gives writers priority over it. The state
-    /// machine ignores this flag. Requires cluster feature level 3.
-    pub is_read_only: bool,
+    /// Whether the leader refuses this step if a key that it only reads is reserved for writers. Below level 6, only
+    /// read-only transactions set this flag. From then on all do, unless readers have blocked one of their own writes.
+    /// The state machine ignores the flag. Requires cluster feature level 3.
+    pub yields_to_writers: bool,
 }
 
 /// The arguments of [`Step::Decide`], the two-phase commit step that commits a transaction.
@@ -208,9 +212,9 @@ pub enum StepAnswer {
     /// The `Prepare` step of a two-phase commit failed and locked nothing. If a precondition failed, the reason gives
     /// its index among the preconditions that were sent to this shard.
     NotGranted(AbortReason),
-    /// A read-only transaction was not allowed to lock its keys, so that writers can go first. The given key is
-    /// reserved for the writers for the given number of microseconds. The leader sends this response without appending
-    /// a log entry.
+    /// A `Prepare` step locked nothing, and the given key is reserved for writers. If the step only reads the key, it
+    /// was refused so that the writers can go first, and should not be retried for the given number of microseconds. If
+    /// it writes the key, readers blocked it, and the reservation is for its retry. Only a leader creates this response.
     YieldToWriters(Key, u64),
     /// The transaction's final decision, in response to a commit (`Decide`) or abort (`Resolve`) step. Also lists which
     /// of the request's locks are committed.
@@ -404,7 +408,7 @@ impl Step {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            Self::Prepare(Prepare { is_read_only: true, .. }) => Level::READ_ONLY_PREPARES,
+            Self::Prepare(Prepare { yields_to_writers: true, part, .. }) => part.level().max(Level::READ_ONLY_PREPARES),
             Self::Resolve(Resolve { reason: AbortReason::Rejected(_), .. }) => RejectedWrite::LEVEL,
             step => step.transaction().map_or(Level::MEMBERS, Transaction::level),
         }

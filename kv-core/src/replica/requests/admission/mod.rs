@@ -16,7 +16,7 @@ use crate::{
         level::Level,
         shard_map::CheckedMap,
         transaction::TRANSACTION_BYTES_MAX,
-        types::{Epoch, Key, LogTime, META_SHARD, NodeId},
+        types::{Epoch, Key, LogTime, META_SHARD, NodeId, Time},
     },
     replica::{
         consensus::Consensus,
@@ -290,6 +290,16 @@ impl Requests {
     /// transactions can't lock them again.
     pub(crate) fn reserve_overdue(&mut self, due: &DueKeys, now: LogTime) {
         self.blocked.overdue.update(due, now);
+    }
+
+    /// Records that another shard reserved `key` for a transaction whose primary shard is this one.
+    pub(crate) fn record_foreign_reservation(&mut self, key: &Key, steady: Time) {
+        self.blocked.record_foreign_reservation(key, steady);
+    }
+
+    /// Returns whether a key is reserved for `transaction`, whose primary shard is this one.
+    pub(crate) fn has_reservation(&self, transaction: &Transaction, steady: Time) -> bool {
+        self.blocked.has_reservation(transaction, steady)
     }
 
     /// Queues a key expiry command, regardless of how many commands are pending.

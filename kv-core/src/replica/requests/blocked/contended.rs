@@ -1,70 +1,121 @@
 //! Prevents readers from starving writers, by temporarily reserving contended keys for the writers.
 //!
-//! A cross-shard transaction locks even the keys that it only reads, so a user with read-only permission could stop
-//! writers from committing. Once readers have blocked a key's writers for [`WRITER_WAIT_MICROS_MAX`], the leader denies
-//! readers that key for [`RESERVED_MICROS`]. The key then becomes available again, so busy writers can't starve readers
-//! either.
+//! A cross-shard transaction locks even the keys that it only reads, and overlapping readers may never leave a gap in
+//! which a key is free. So when a read lock blocks a writer, the leader refuses new read locks on that key. The current
+//! readers finish, and the writer's retry finds the key free.
+//!
+//! A reservation ends when a writer is through, or after [`RESERVED_MICROS`] if none returns. Only a read lock or a
+//! waiting reader can start or extend a reservation, so busy writers can't starve readers either.
+//!
+//! Two transactions may each read what the other writes. If both yielded, neither would use its reservation. A
+//! transaction that has a reservation therefore ignores those of others. Its coordinator looks that up in the primary
+//! shard, which also records the transaction's reservations in other shards.
 //!
 //! Invariant: this only rejects two-phase commit steps before they are proposed. Safety does not depend on it, and a
 //! new leader starts with no reservations.
 
 use std::collections::BTreeMap;
 
-use crate::model::types::{Key, Time};
+use crate::model::{
+    command::Command,
+    types::{Key, Time},
+};
 
-/// How long readers may block a key's writers before the key is reserved for the writers, in microseconds. This grace
-/// period keeps a single conflict from locking readers out.
-const WRITER_WAIT_MICROS_MAX: u64 = 50_000;
-/// Conflicts on a key within this many microseconds count as one period of contention. The window must be longer than
-/// the gap between one writer's conflicts on the key. A writer backs off for up to 250 ms after each conflict, and its
-/// next attempt may conflict in a different shard instead.
-const CONFLICT_WINDOW_MICROS: u64 = 500_000;
-/// How long a contended key stays reserved for writers, in microseconds. With its backoffs, a transaction that writes
-/// to two shards needs nearly half of this time to lock both keys. This value must not exceed the transaction
-/// coordinator's `RESERVED_MICROS_MAX`, or readers would retry too early.
-const RESERVED_MICROS: u64 = 1_000_000;
+/// Maximum time for which a key stays reserved after readers blocked a writer, in microseconds. It covers two retries,
+/// each after a backoff of up to 250 ms, because the first retry may be blocked in another shard.
+const RESERVED_MICROS: u64 = 500_000;
+/// How long a key stays reserved after a cross-shard transaction wrote it, in microseconds. Each conflict costs such a
+/// writer a backoff, so a busy writer would lose most of its throughput if readers returned after every write.
+const LINGER_MICROS: u64 = 20_000;
 /// Maximum number of contended keys tracked per shard. Additional keys are ignored until existing entries expire.
 const KEYS_MAX: usize = 1_024;
 
-/// The keys of one shard on which readers have recently blocked writers. Timestamps come from the node's steady clock,
-/// which advances by at most one second between event loop turns.
+/// The keys that one shard's leader has reserved for writers. Timestamps come from the node's steady clock, which
+/// advances by at most one second between event loop turns.
 #[derive(Debug, Default)]
-pub(super) struct ContendedKeys(BTreeMap<Key, Contention>);
+pub(super) struct ContendedKeys {
+    reservations: BTreeMap<Key, Reservation>,
+    /// The time by which all reservations have expired.
+    all_expired_at: Time,
+}
+
+/// What a writer does after a lock has blocked it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WriterKind {
+    /// A single-shard write waits at the leader, which proposes it again as soon as the key is free.
+    Waiting,
+    /// A cross-shard transaction aborts, and returns after a backoff.
+    Retrying,
+}
+
+impl WriterKind {
+    pub(super) fn of(command: &Command) -> Self {
+        if matches!(command, Command::Step(_)) { Self::Retrying } else { Self::Waiting }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
-struct Contention {
-    is_reserved: bool,
-    since: Time,
-    until: Time,
+struct Reservation {
+    /// The slowest kind of writer that the key is reserved for.
+    kind: WriterKind,
+    blocked_at: Time,
+    /// When a cross-shard transaction last wrote the key, or `None` if the blocked writer is not through yet.
+    written_at: Option<Time>,
+}
+
+impl Reservation {
+    fn is_active(&self, steady: Time) -> bool {
+        steady < self.blocked_at.plus_micros(RESERVED_MICROS)
+            && self.written_at.is_none_or(|at| steady < at.plus_micros(LINGER_MICROS))
+    }
 }
 
 impl ContendedKeys {
-    /// Records that a reader blocked a writer of `key`. Reserves the key for writers once readers have been blocking it
-    /// for `WRITER_WAIT_MICROS_MAX`.
-    pub(super) fn record_blocked_writer(&mut self, key: &Key, steady: Time) {
-        match self.0.get_mut(key).filter(|contention| contention.until > steady) {
-            Some(contention)
-                if !contention.is_reserved && steady.micros_since(contention.since) >= WRITER_WAIT_MICROS_MAX =>
-            {
-                contention.is_reserved = true;
-                contention.until = steady.plus_micros(RESERVED_MICROS);
-            }
-            Some(_) => {}
-            None => {
-                // Expired entries are only removed here, to make space for a new one.
-                self.0.retain(|_, contention| contention.until > steady);
-                let contention =
-                    Contention { is_reserved: false, since: steady, until: steady.plus_micros(CONFLICT_WINDOW_MICROS) };
-                // Copy the key, so that it doesn't keep the whole log entry's buffer alive.
-                let copy = Key::new(key.as_bytes().to_vec()).ok().filter(|_| self.0.len() < KEYS_MAX);
-                self.0.extend(copy.map(|key| (key, contention)));
-            }
+    /// Reserves `key` for writers, because a reader has just blocked one.
+    pub(super) fn reserve(&mut self, key: &Key, kind: WriterKind, steady: Time) {
+        let pending = self.active(key, steady).filter(|earlier| earlier.written_at.is_none());
+        let kind = pending.map_or(kind, |earlier| earlier.kind.max(kind));
+        let reservation = Reservation { kind, blocked_at: steady, written_at: None };
+        self.all_expired_at = steady.plus_micros(RESERVED_MICROS);
+        if let Some(earlier) = self.reservations.get_mut(key) {
+            *earlier = reservation;
+            return;
+        }
+
+        // Expired entries are only removed here, to make space for a new one.
+        self.reservations.retain(|_, reservation| reservation.is_active(steady));
+        // Copy the key, so that it doesn't keep the whole log entry's buffer alive.
+        let copy = Key::new(key.as_bytes().to_vec()).ok().filter(|_| self.reservations.len() < KEYS_MAX);
+        self.reservations.extend(copy.map(|key| (key, reservation)));
+    }
+
+    /// Records that a writer of `key` is through: it wrote the key, or failed for a reason other than a lock.
+    pub(super) fn release(&mut self, key: &Key, kind: WriterKind, steady: Time) {
+        let Some(reservation) = self.reservations.get_mut(key).filter(|held| held.is_active(steady)) else { return };
+        match (reservation.kind, kind) {
+            (WriterKind::Waiting, _) => drop(self.reservations.remove(key)),
+            (WriterKind::Retrying, WriterKind::Retrying) => reservation.written_at = Some(steady),
+            // Otherwise frequent single writes would let readers back in before the transaction returns.
+            (WriterKind::Retrying, WriterKind::Waiting) => {}
         }
     }
 
-    /// Returns how many more microseconds `key` is reserved for writers, or `None` if it is not reserved.
-    pub(super) fn reserved_micros(&self, key: &Key, steady: Time) -> Option<u64> {
-        let contention = self.0.get(key).filter(|contention| contention.is_reserved && contention.until > steady);
-        contention.map(|contention| contention.until.micros_since(steady))
+    /// Returns whether any key may be reserved.
+    #[inline]
+    pub(super) fn may_have_reservations(&self, steady: Time) -> bool {
+        steady < self.all_expired_at
+    }
+
+    pub(super) fn is_reserved(&self, key: &Key, steady: Time) -> bool {
+        self.active(key, steady).is_some()
+    }
+
+    /// Returns whether `key` is reserved for a cross-shard transaction that has not written it yet.
+    pub(super) fn awaits_retry(&self, key: &Key, steady: Time) -> bool {
+        self.active(key, steady).is_some_and(|held| held.kind == WriterKind::Retrying && held.written_at.is_none())
+    }
+
+    fn active(&self, key: &Key, steady: Time) -> Option<&Reservation> {
+        self.reservations.get(key).filter(|reservation| reservation.is_active(steady))
     }
 }

@@ -5,9 +5,9 @@
 //! those transactions commit after the read started, and the entry was current until then. A continuous stream of
 //! transactions therefore can't starve a read.
 //!
-//! A write that hits a lock when it is applied has no effect, and is proposed again when the lock is released. Until
-//! then, the leader doesn't let any other transaction lock that key. The same applies to keys that are [`overdue`] for
-//! expiry. Read-only transactions yield to writers on [`contended`] keys.
+//! A write that hits a lock when it is applied has no effect, and is proposed again when the key's writer or all of its
+//! readers have released it. Until then, the leader doesn't let any other transaction lock that key. The same applies to
+//! keys that are [`overdue`] for expiry. Readers also yield to writers on [`contended`] keys.
 //!
 //! Invariant: blocked requests use at most half of a shard's request limit, so that there is always capacity for the
 //! steps that release the locks.
@@ -18,7 +18,7 @@ mod overdue;
 use std::collections::BTreeMap;
 
 use self::{
-    contended::ContendedKeys,
+    contended::{ContendedKeys, WriterKind},
     overdue::{OverdueKeys, partition_head},
 };
 use super::{
@@ -32,6 +32,7 @@ use crate::{
             two_phase::{AbortReason, Decision, LockId, Prepare, Step, StepAnswer},
         },
         error::{Error, RETRY_SOON_MS},
+        level::Level,
         types::{Key, LogIndex, Revision, Time},
     },
     replica::machine::Machine,
@@ -49,11 +50,14 @@ use crate::{
 /// Maximum total size in bytes of the writes that are blocked on locks in one shard. Additional writes are rejected as
 /// overloaded.
 const BLOCKED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// How long a coordinator should hold back the readers of a reserved key before one tries again, in microseconds. Most
+/// reservations end long before their limit.
+const YIELD_MICROS: u64 = 50_000;
 
 /// The requests of one replica that are blocked on transaction locks.
 #[derive(Debug, Default)]
 pub(super) struct BlockedRequests {
-    waiting: BTreeMap<LockId, Waiters>,
+    waiting: BTreeMap<Blocker, Waiters>,
     count: usize,
     /// Estimated total size of the blocked writes, in bytes.
     bytes: usize,
@@ -61,7 +65,29 @@ pub(super) struct BlockedRequests {
     contended: ContendedKeys,
 }
 
-/// The requests that are blocked on one transaction lock.
+/// What a blocked request is waiting for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Blocker {
+    /// A write lock.
+    Writer(LockId),
+    /// All read locks on a key.
+    Readers(Key),
+}
+
+impl Blocker {
+    fn of(lock: &KeyLock) -> Self {
+        if lock.intent == Intent::Keep { Self::Readers(lock.key.clone()) } else { Self::Writer(lock.id()) }
+    }
+
+    fn is_held(&self, state: &ShardState) -> bool {
+        match self {
+            Self::Writer(lock) => state.holds(*lock),
+            Self::Readers(key) => has_readers(key, state) && state.owns(key),
+        }
+    }
+}
+
+/// The requests that are blocked on one write lock, or on the read locks of one key.
 #[derive(Debug, Default)]
 struct Waiters {
     /// The replica's applied index when a request last blocked on the lock. The lock only counts as released if it is
@@ -84,7 +110,7 @@ pub(super) struct BlockedRead {
 impl BlockedRead {
     /// Returns the next transaction lock that the blocked read has to wait for, if any. Locks granted after the read's
     /// first attempt are ignored.
-    pub(super) fn next_lock(&self, state: &ShardState) -> Option<LockId> {
+    pub(super) fn next_lock(&self, state: &ShardState) -> Option<Blocker> {
         lock_before(&self.read, self.revision, state)
     }
 
@@ -159,7 +185,7 @@ impl BlockedRequests {
         };
         // A later command in the same entry may have released the lock. The default id matches no lock, so it counts as
         // already released.
-        let waiters = self.waiters_of(lock.map(KeyLock::id).unwrap_or_default(), state);
+        let waiters = self.waiters_of(lock.map_or(Blocker::Writer(LockId::default()), Blocker::of), state);
         waiters.writes.push(QueuedCommand { waiting, command: command.clone(), durability: Durability::Sync });
         Ok(())
     }
@@ -167,82 +193,110 @@ impl BlockedRequests {
     /// Decides whether a cross-shard transaction must be refused its locks because other requests have priority on one
     /// of the keys. Returns the rejection, or `None` if the transaction can proceed.
     ///
-    /// Writers have priority over a read-only transaction while the key is reserved for them. A write or key expiry
-    /// that is already waiting for the key has priority over any transaction. So does a waiting read-only command,
-    /// unless the key is reserved for writers.
+    /// Writers have priority over a reader that yields while the key is reserved for them. A write or key expiry that is
+    /// already waiting for the key has priority over any transaction. So does a waiting read-only command, unless the
+    /// key is reserved for writers.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
-        let reserved = |key: &Key| {
-            let of_partition = partition_head(key).and_then(|head| self.contended.reserved_micros(&head, steady));
-            Some((self.contended.reserved_micros(key, steady).max(of_partition)?, key.clone()))
+        let part = &prepare.part;
+        let is_written = |key: &Key| part.written_keys().any(|written| written == key);
+        let is_reserved = |key: &Key| {
+            self.contended.is_reserved(key, steady)
+                || partition_head(key).is_some_and(|head| self.contended.is_reserved(&head, steady))
         };
-
-        // Readers yield a reserved key to the writers. Report the longest reservation, so that a single backoff by the
-        // coordinator covers all of them.
-        if prepare.is_read_only
-            && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max()
+        if prepare.yields_to_writers
+            && self.contended.may_have_reservations(steady)
+            && let Some(key) = part.keys().find(|key| is_reserved(key) && !is_written(key))
         {
-            return Some(StepAnswer::YieldToWriters(key, micros));
+            point!(ReaderYielded);
+            return Some(StepAnswer::YieldToWriters(key.clone(), YIELD_MICROS));
         }
 
-        // Don't let a new transaction lock a key that a write or an expiry is waiting for. Otherwise a stream of
-        // transactions could keep relocking the key and starve the write.
-        let is_wanted = |key: &Key| {
-            let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&lock.id()));
+        for key in part.keys() {
+            // Don't let a new transaction lock a key that a write or an expiry is waiting for. Otherwise a stream of
+            // transactions could keep relocking the key and starve the write.
+            let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&Blocker::of(lock)));
             let waiting = waiters.map_or(&[][..], |waiters| &waiters.writes);
             if self.overdue.reserves(key) || waiting.iter().any(|queued| writes(&queued.command)) {
-                return true;
+                return Some(StepAnswer::NotGranted(AbortReason::Aborted));
             }
 
-            // Only read-only commands are waiting for this key. They also block a writer, but that counts towards
-            // reserving the key for writers.
-            let is_read = !waiting.is_empty() && self.contended.reserved_micros(key, steady).is_none();
-            if is_read && !prepare.is_read_only {
-                self.contended.record_blocked_writer(key, steady);
+            // Only read-only commands are waiting for this key. They go first, but a writer gets the key next.
+            if !waiting.is_empty() && !self.contended.is_reserved(key, steady) {
+                if !is_written(key) {
+                    return Some(StepAnswer::NotGranted(AbortReason::Aborted));
+                }
+                self.contended.reserve(key, WriterKind::Retrying, steady);
+                return Some(reserved_for_retry(key, state.level()));
             }
-            is_read
-        };
-        prepare.part.keys().any(is_wanted).then_some(StepAnswer::NotGranted(AbortReason::Aborted))
+        }
+        None
     }
 
-    /// If `command` is a write that was blocked by another transaction's read locks, records the locked keys as
-    /// contended.
-    pub(super) fn record_blocked_writer(
+    /// Updates the reservations after `command` was applied. Reserves the keys on which read locks blocked it, or else
+    /// releases the keys that it is done with. If a `Prepare` step got a reservation, changes `outcome` to say so.
+    #[inline]
+    pub(super) fn record_outcome(
         &mut self,
         command: &Command,
-        outcome: &CommandOutcome,
-        state: &ShardState,
+        outcome: &mut CommandOutcome,
+        machine: &Machine,
         steady: Time,
     ) {
-        let is_blocked = match outcome {
+        let is_blocked = match &*outcome {
             CommandOutcome::Stepped(stepped) => matches!(
                 stepped.answer,
                 StepAnswer::NotGranted(AbortReason::Aborted)
                     | StepAnswer::Decided(Decision::NotDone(AbortReason::Aborted), _)
             ),
-            outcome => *outcome == CommandOutcome::Locked,
+            outcome => matches!(outcome, CommandOutcome::Locked),
         };
-        if !is_blocked || !writes(command) {
-            return;
+        if is_blocked {
+            machine.state().inspect(|state| self.reserve_keys(command, outcome, state, steady));
+        } else if self.contended.may_have_reservations(steady) {
+            machine.state().inspect(|state| self.release_keys(command, outcome, state.level(), steady));
         }
-        let (key, transaction) = match command {
-            Command::Write(write) => (Some(&write.key), None),
-            Command::Transact(transaction) => (None, Some(&**transaction)),
-            Command::Step(step) => (None, step.transaction()),
-            _ => return,
-        };
-        let keys = key.into_iter().chain(transaction.into_iter().flat_map(Transaction::keys));
+    }
 
-        // A lock with `Intent::Keep` belongs to a transaction that only reads the key.
-        for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
-            self.contended.record_blocked_writer(key, steady);
-        }
-
+    fn reserve_keys(&mut self, command: &Command, outcome: &mut CommandOutcome, state: &ShardState, steady: Time) {
         // A topic command waits for any lock in its partition. The partition's head key represents all of its keys.
-        if let Some(command) = command.topic_command()
-            && state.lock_in(&command.partition).is_some_and(|lock| lock.intent == Intent::Keep)
-        {
-            self.contended.record_blocked_writer(command.partition.head(), steady);
+        let head = command.topic_command().map(|command| &command.partition).and_then(|partition| {
+            state.lock_in(partition).is_some_and(|lock| lock.intent == Intent::Keep).then(|| partition.head())
+        });
+        for key in exclusive_keys(command, state.level()).filter(|key| has_readers(key, state)).chain(head) {
+            self.contended.reserve(key, WriterKind::of(command), steady);
+            if let CommandOutcome::Stepped(stepped) = outcome
+                && matches!(stepped.answer, StepAnswer::NotGranted(_))
+            {
+                stepped.answer = reserved_for_retry(key, state.level());
+            }
         }
+    }
+
+    fn release_keys(&mut self, command: &Command, outcome: &CommandOutcome, level: Level, steady: Time) {
+        let stepped = if let CommandOutcome::Stepped(stepped) = outcome { Some(&**stepped) } else { None };
+        // A key that gets a write lock stays reserved until `Finish` changes it, because another shard may still block
+        // the transaction. Otherwise readers could block the transaction's keys in turn, forever.
+        let is_pending = |key: &Key| match stepped.map(|stepped| &stepped.answer) {
+            Some(StepAnswer::Granted(granted)) => granted.iter().any(|lock| lock.is_written && lock.key == *key),
+            _ => false,
+        };
+        let changed = stepped.into_iter().flat_map(|stepped| &stepped.changes).map(|change| &change.key);
+        for key in exclusive_keys(command, level).filter(|key| !is_pending(key)).chain(changed) {
+            self.contended.release(key, WriterKind::of(command), steady);
+        }
+    }
+
+    /// Records that another shard reserved `key` for a transaction whose primary shard is this one. The transaction's
+    /// `Decide` step names the key, so it releases this copy of the reservation.
+    pub(super) fn record_foreign_reservation(&mut self, key: &Key, steady: Time) {
+        self.contended.reserve(key, WriterKind::Retrying, steady);
+    }
+
+    /// Returns whether readers have blocked a write of `transaction`, whose primary shard is this one, so that one of
+    /// its keys is reserved for it.
+    pub(super) fn has_reservation(&self, transaction: &Transaction, steady: Time) -> bool {
+        self.contended.may_have_reservations(steady)
+            && transaction.written_keys().any(|key| self.contended.awaits_retry(key, steady))
     }
 
     /// Retains only the blocked reads for which `keep` returns true.
@@ -269,7 +323,7 @@ impl BlockedRequests {
 
     /// Returns the wait list for `lock` and increments the count of blocked requests. The caller must add exactly one
     /// request to the list.
-    fn waiters_of(&mut self, lock: LockId, state: &ShardState) -> &mut Waiters {
+    fn waiters_of(&mut self, lock: Blocker, state: &ShardState) -> &mut Waiters {
         self.count += 1;
         let waiters = self.waiting.entry(lock).or_default();
         waiters.index = waiters.index.max(state.applied().0);
@@ -284,17 +338,17 @@ impl BlockedRequests {
     }
 
     /// Returns the locks that have been released but still have requests waiting for them.
-    pub(super) fn released_locks<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = LockId> {
-        let is_gone = |(lock, waiters): &(&LockId, &Waiters)| {
+    pub(super) fn released_locks<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = &'a Blocker> {
+        let is_gone = |(lock, waiters): &(&Blocker, &Waiters)| {
             let state = machine.state().filter(|_| !machine.is_disputed());
-            state.is_some_and(|state| state.applied().0 >= waiters.index && !state.holds(**lock))
+            state.is_some_and(|state| state.applied().0 >= waiters.index && !lock.is_held(state))
         };
-        self.waiting.iter().filter(is_gone).map(|(lock, _)| *lock)
+        self.waiting.iter().filter(is_gone).map(|(lock, _)| lock)
     }
 
     /// Removes and returns the reads and writes that are blocked on `lock`.
-    pub(super) fn take(&mut self, lock: LockId) -> (Vec<BlockedRead>, Vec<QueuedCommand>) {
-        let Waiters { reads, writes, .. } = self.waiting.remove(&lock).unwrap_or_default();
+    pub(super) fn take(&mut self, lock: &Blocker) -> (Vec<BlockedRead>, Vec<QueuedCommand>) {
+        let Waiters { reads, writes, .. } = self.waiting.remove(lock).unwrap_or_default();
         self.count -= reads.len() + writes.len();
         self.bytes -= writes.iter().map(|queued| estimated_encoded_bytes(&queued.command)).sum::<usize>();
         debug_assert_eq!(self.count == 0, self.waiting.is_empty(), "the count is that of the waiters");
@@ -302,7 +356,7 @@ impl BlockedRequests {
     }
 
     /// Puts a blocked read back on the wait list for `lock`, after `take` removed the read.
-    pub(super) fn requeue_read(&mut self, read: BlockedRead, lock: LockId, state: &ShardState) {
+    pub(super) fn requeue_read(&mut self, read: BlockedRead, lock: Blocker, state: &ShardState) {
         self.waiters_of(lock, state).reads.push(read);
     }
 
@@ -313,13 +367,40 @@ impl BlockedRequests {
     }
 }
 
-/// Returns whether a command is a write, or is part of a transaction that writes.
+fn has_readers(key: &Key, state: &ShardState) -> bool {
+    state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)
+}
+
+/// Iterates over the keys on which a read lock would block `command`, in a shard that has `level`. Yields nothing if
+/// the command has no priority over readers.
+fn exclusive_keys(command: &Command, level: Level) -> impl Iterator<Item = &Key> {
+    let (key, transaction) = match command {
+        Command::Write(write) => (Some(&write.key), None),
+        Command::Transact(transaction) => (None, Some(&**transaction)),
+        Command::Step(step) => (None, step.transaction()),
+        _ => (None, None),
+    };
+    let accesses = transaction.filter(|_| writes(command)).into_iter().flat_map(Transaction::accesses);
+    key.into_iter().chain(accesses.filter(move |(_, access)| access.is_exclusive(level)).map(|(key, _)| key))
+}
+
+/// Builds the response to a `Prepare` step that locked nothing because of a conflict over `key`, which is now reserved
+/// for writers. Below level 6, only readers get to know of reservations.
+fn reserved_for_retry(key: &Key, level: Level) -> StepAnswer {
+    if level >= Level::SHARED_LOCKS {
+        StepAnswer::YieldToWriters(key.clone(), YIELD_MICROS)
+    } else {
+        StepAnswer::NotGranted(AbortReason::Aborted)
+    }
+}
+
+/// Returns whether a command has priority over readers: it writes, or is a `Prepare` step that doesn't yield to writers.
 fn writes(command: &Command) -> bool {
     match command {
         Command::Write(_) => true,
         Command::Transact(transaction) => !transaction.is_read_only(),
         Command::Step(step) => match &**step {
-            Step::Prepare(prepare) => !prepare.is_read_only,
+            Step::Prepare(prepare) => !prepare.yields_to_writers || !prepare.part.is_read_only(),
             Step::Decide(decide) => !decide.transaction.is_read_only(),
             _ => false,
         },
@@ -329,7 +410,7 @@ fn writes(command: &Command) -> bool {
 
 /// Returns a lock that `read` has to wait for, considering only locks granted at or before `revision`.
 #[inline]
-fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<LockId> {
+fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<Blocker> {
     // A read lock doesn't hide a newer value. A lock granted after the read's first attempt belongs to a transaction
     // that commits after the read started.
     let hides = |lock: &&KeyLock| {
@@ -337,8 +418,8 @@ fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<Lo
     };
     let lock = match &read.target {
         Target::Key(key, _) => state.lock_of(key).filter(|lock| hides(lock) && state.owns(key)),
-        Target::Page(page) => state.locks_within(&page.scan.range, page.arc).find(hides),
-        Target::Changes(request) => state.locks_within(&request.range, request.arc).find(hides),
+        Target::Page(page) => state.write_locks_within(&page.scan.range, page.arc).find(hides),
+        Target::Changes(request) => state.write_locks_within(&request.range, request.arc).find(hides),
     };
-    lock.map(KeyLock::id)
+    lock.map(Blocker::of)
 }

@@ -4,28 +4,35 @@
 //! Each decoder must accept only bytes that its encoder would produce. If a decoder ignores a checksum, a limit or
 //! trailing bytes, it accepts an input that doesn't round-trip.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kv_core::{
     backup::{BackupNotes, Restore},
     bootstrap::{Announcement, BootstrapMessage, BootstrapRecord, BootstrapRefusal, ConfigurationDigest, IdentityFile},
-    codec::Reader,
-    command::{BATCH_COMMANDS_MAX, Command, decode_batch, encode_batch},
+    codec::{Reader, put_bytes},
+    command::{
+        BATCH_COMMANDS_MAX, Command, Lifetime, decode_batch, encode_batch,
+        two_phase::{Resolution, Step, TransactionId},
+    },
     configuration::Configuration,
     level::Level,
     shard_map::{Arc, CheckedMap, ShardMap, ShardRow},
     state::{
-        ShardState,
+        ShardState, Tree,
         record::{
             Footer, SplitChild, StateHeader,
             codec::{StoredEntry, decode_footer, decode_record, encode_entry, encode_footer, node_key},
         },
+        transactions::locks::{Intent, KeyLock},
     },
     types::{
-        ClusterId, Digest, Entry, Epoch, Incarnation, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId,
-        Revision, SessionId, Term, UserId, Value,
+        ClusterId, Digest, Entry, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId,
+        Revision, Sequence, SessionId, Term, UserId, Value,
     },
 };
 use kv_judge::fuzz::Target;
+use kv_sim::disk::MemoryStore;
 
 use crate::fuzz::{
     bounded, mode,
@@ -341,6 +348,53 @@ fn state() {
             }),
         };
         summary.unwrap_or_else(|error| error.to_string())
+    });
+}
+
+/// Fuzzes the decoder of lock records. The input is a sequence of record keys and values. Every lock that is accepted
+/// must have one encoding, and releasing all of them must not trip an assertion.
+#[test]
+fn lock_records() {
+    let lock = |sequence, intent, is_additional| {
+        let owner = TransactionId {
+            primary: Position(1),
+            session: SessionId(2),
+            sequence: Sequence(sequence),
+            user: UserId::NOBODY,
+            digest: 3,
+        };
+        let key = Key::new("key").unwrap();
+        let (key, record) = KeyLock { key, owner, revision: Revision(sequence), intent, is_additional }.record();
+        let mut out = Vec::new();
+        put_bytes(&mut out, &key);
+        put_bytes(&mut out, &record);
+        out
+    };
+    let seeds = vec![
+        lock(1, Intent::Put(Value::new("value").unwrap(), Lifetime::Kept), false),
+        [lock(1, Intent::Keep, false), lock(2, Intent::Keep, true), lock(3, Intent::Keep, true)].concat(),
+    ];
+
+    let target = Target { name: "lock_records", runs: sized(50_000), bytes_max: BYTES_MAX, seeds };
+    target.run(|input| {
+        // A checkpoint has each record key once.
+        let mut reader = Reader::new(Bytes::copy_from_slice(input));
+        let records: BTreeMap<_, _> = std::iter::from_fn(|| reader.bytes().ok().zip(reader.bytes().ok())).collect();
+        let header = StateHeader { arc: Some(Arc::RING), level: Level::SHARED_LOCKS, ..StateHeader::default() };
+        let mut state = match ShardState::from_header(header, Vec::new(), records.clone().into_iter().collect()) {
+            Ok(state) => state,
+            Err(error) => return error.to_string(),
+        };
+        for (key, record) in state.locks().map(KeyLock::record) {
+            assert_eq!(records.get(&key), Some(&record), "one lock has two encodings");
+        }
+
+        let locks: Vec<_> = state.locks().map(|lock| (lock.id(), Resolution::Abort)).collect();
+        let summary = format!("locks: {}", "x".repeat(locks.len().min(4)));
+        let finish = [Command::Step(Box::new(Step::Finish(locks)))];
+        let store = MemoryStore::default();
+        state.apply(&Tree::new(&store, ReplicaId(1)), LogIndex(1), Term(1), &finish, &mut Vec::new()).unwrap();
+        summary
     });
 }
 

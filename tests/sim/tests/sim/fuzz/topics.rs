@@ -7,9 +7,10 @@ use bytes::Bytes;
 use kv_core::{
     codec::CodecError,
     command::{
-        Command, Transaction, decode_batch, encode_batch,
+        Command, Increment, Transaction, decode_batch, encode_batch,
         two_phase::{AbortReason, Decision, StepAnswer, decode_step_result, encode_step_result},
     },
+    counter::Bounds,
     level::Level,
     topic::{
         Awaited, DeadLetterReasons, ExpiredKey, Extra, Failure, Group, Head, Index, KeyKind, Limits, Moment, Name,
@@ -286,7 +287,7 @@ fn topic_commands() {
             Err(refusal) => Decision::NotDone(AbortReason::Refused(refusal)),
         };
         seeds.push(with_mode(1, &encode_step_result(&Ok(StepAnswer::Decided(decision, Vec::new())))));
-        let increments = vec![(Key::new("total").unwrap(), -2)];
+        let increments = vec![Increment { key: Key::new("total").unwrap(), by: -2, bounds: Bounds::NONE }];
         let transaction = Transaction { increments, topic: Some(Box::new(command)), ..Transaction::default() };
         seeds.push(with_mode(0, &encode_batch(&[Command::Transact(Box::new(transaction))])));
     }

@@ -24,9 +24,9 @@ use crate::invariants::{
 impl Shard {
     /// Checks whether any of the transaction's keys is locked, or any key in the topic partition that it operates on.
     pub(super) fn is_blocked_by_lock(&self, transaction: &Transaction) -> bool {
-        self.locks.keys().any(|locked| {
-            transaction.keys().any(|key| key == locked)
-                || transaction.topic.iter().any(|command| locked.as_bytes().starts_with(command.partition.prefix()))
+        self.locks.values().any(|lock| {
+            self.conflicts(lock, transaction)
+                || transaction.topic.iter().any(|command| lock.key.as_bytes().starts_with(command.partition.prefix()))
         })
     }
 
@@ -121,9 +121,9 @@ impl Shard {
 
     fn holds_expiries_of(&self, partition: &Partition) -> bool {
         if self.level() >= Level::TOPIC_TIMERS {
-            self.locks.keys().any(|locked| locked.as_bytes().starts_with(partition.prefix()))
+            self.locks.values().any(|lock| lock.key.as_bytes().starts_with(partition.prefix()))
         } else {
-            self.locks.contains_key(partition.head())
+            self.is_locked(partition.head())
         }
     }
 

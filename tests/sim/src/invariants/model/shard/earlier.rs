@@ -16,7 +16,7 @@ use super::Shard;
 #[derive(Clone, Debug)]
 pub(super) enum Undo {
     Entry(Key, Option<StoredEntry>),
-    Lock(Key, Option<Box<KeyLock>>),
+    Lock(LockId, Option<Box<KeyLock>>),
     Listed(Position, LockId, bool),
     Time(LogTime),
     Arc(Arc),
@@ -31,8 +31,8 @@ pub struct EarlierState {
     pub time: LogTime,
     /// The stored entry of each key.
     pub entries: BTreeMap<Key, StoredEntry>,
-    /// The transaction lock on each locked key.
-    pub locks: BTreeMap<Key, KeyLock>,
+    /// The transaction locks that were held.
+    pub locks: BTreeMap<LockId, KeyLock>,
     /// The shard's commit list, which records the locks in other shards whose transactions this shard has committed.
     /// Each lock is paired with the hash ring position of its transaction's primary key.
     pub list: BTreeSet<(Position, LockId)>,
@@ -57,8 +57,8 @@ impl Shard {
             match undo.clone() {
                 Undo::Entry(key, Some(stored)) => drop(state.entries.insert(key, stored)),
                 Undo::Entry(key, None) => drop(state.entries.remove(&key)),
-                Undo::Lock(key, Some(lock)) => drop(state.locks.insert(key, *lock)),
-                Undo::Lock(key, None) => drop(state.locks.remove(&key)),
+                Undo::Lock(id, Some(lock)) => drop(state.locks.insert(id, *lock)),
+                Undo::Lock(id, None) => drop(state.locks.remove(&id)),
                 Undo::Listed(primary, lock, true) => drop(state.list.insert((primary, lock))),
                 Undo::Listed(primary, lock, false) => drop(state.list.remove(&(primary, lock))),
                 Undo::Time(time) => state.time = time,

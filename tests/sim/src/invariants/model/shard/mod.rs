@@ -42,7 +42,7 @@ pub(super) struct Shard {
     header: StateHeader,
     entries: BTreeMap<Key, StoredEntry>,
     rows: BTreeSet<(LogTime, Key)>,
-    locks: BTreeMap<Key, KeyLock>,
+    locks: BTreeMap<LockId, KeyLock>,
     /// The locks in other shards whose transactions this shard has committed. Each lock is paired with the hash ring
     /// position of its transaction's primary key.
     commit_list: BTreeSet<(Position, LockId)>,
@@ -98,7 +98,7 @@ impl Shard {
     /// Checks whether the shard still has leftover records that belong to a child shard split off from it.
     pub(super) fn has_leftovers(&self) -> bool {
         !self.child_sessions.is_empty()
-            || !self.locks.keys().all(|key| self.owns(key))
+            || !self.locks.values().all(|lock| self.owns(&lock.key))
             || !self.commit_list.iter().all(|(primary, _)| self.has(*primary))
             || !self.entries.keys().chain(self.rows.iter().map(|(_, key)| key)).all(|key| self.owns(key))
     }
@@ -305,7 +305,7 @@ impl Shard {
             new.set_deadline_row(*deadline, key, true);
         }
         for lock in self.locks.values().filter(|lock| split_child.arc().contains(lock.id().position)) {
-            new.set_lock(&lock.key, Some(lock.clone()));
+            new.set_lock(lock.id(), Some(lock.clone()));
         }
         for (primary, lock) in self.commit_list.iter().filter(|(primary, _)| split_child.arc().contains(*primary)) {
             new.set_listed(*primary, *lock, true);
@@ -384,9 +384,10 @@ impl Shard {
                     self.set_deadline_row(deadline, &key, false);
                 }
             }
-            Some((b'l', name)) => {
-                if let Some(key) = leftover(name) {
-                    self.set_lock(&key, None);
+            Some((b'l' | b'r', _)) => {
+                let lock = self.locks.values().find(|lock| lock.record().0 == record).map(KeyLock::id);
+                if let Some(id) = lock.filter(|id| !is_kept(id.position)) {
+                    self.set_lock(id, None);
                 }
             }
             Some((b'p', _)) => {

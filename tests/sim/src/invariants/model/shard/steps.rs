@@ -11,6 +11,7 @@ use kv_core::{
             StepOutcome,
         },
     },
+    level::Level,
     state::{
         record::codec::{StoredEntry, commit_list_key},
         transactions::locks::{Intent, KeyLock},
@@ -85,8 +86,19 @@ impl Shard {
         })
     }
 
+    pub(super) fn is_locked(&self, key: &Key) -> bool {
+        self.locks.values().any(|lock| lock.key == *key)
+    }
+
+    /// Returns whether another transaction's `lock` keeps `transaction` from using the locked key.
+    pub(super) fn conflicts(&self, lock: &KeyLock, transaction: &Transaction) -> bool {
+        let is_shared = lock.intent == Intent::Keep && self.level() >= Level(6);
+        let is_locked_key = |key: &Key| *key == lock.key;
+        if is_shared { transaction.written_keys().any(is_locked_key) } else { transaction.keys().any(is_locked_key) }
+    }
+
     fn prepare(&mut self, Prepare { owner, part, .. }: &Prepare) -> StepAnswer {
-        if part.keys().any(|key| self.locks.get(key).is_some_and(|lock| lock.owner != *owner)) {
+        if self.locks.values().any(|lock| lock.owner != *owner && self.conflicts(lock, part)) {
             return StepAnswer::NotGranted(AbortReason::Aborted);
         }
         for (requirement, (key, required)) in part.requirements.iter().enumerate() {
@@ -103,7 +115,8 @@ impl Shard {
         };
 
         let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
-            if !self.locks.contains_key(key) {
+            let is_own = |lock: &&KeyLock| lock.key == *key && lock.owner == *owner;
+            if !self.locks.values().any(|lock| is_own(&lock)) {
                 let intent = match part.mutations.iter().find(|mutation| mutation.key == *key).map(|one| &one.put) {
                     Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                     Some(None) if self.entries.contains_key(key) => Intent::Delete,
@@ -113,13 +126,13 @@ impl Shard {
                     },
                 };
                 self.header.revision = self.header.revision.next();
-                self.set_lock(
-                    key,
-                    Some(KeyLock { key: key.clone(), owner: *owner, revision: self.header.revision, intent }),
-                );
+                let is_additional = self.locks.values().any(|lock| lock.key == *key && !lock.is_additional);
+                let revision = self.header.revision;
+                let lock = KeyLock { key: key.clone(), owner: *owner, revision, intent, is_additional };
+                self.set_lock(lock.id(), Some(lock));
             }
             let entry = self.entries.get(key).filter(|_| part.reads.contains(key)).map(|held| held.entry.clone());
-            let lock = &self.locks[key];
+            let lock = self.locks.values().find(is_own).expect("the key was just locked");
             GrantedLock { key: key.clone(), revision: lock.revision, is_written: lock.intent != Intent::Keep, entry }
         });
         StepAnswer::Granted(granted.collect())
@@ -201,11 +214,8 @@ impl Shard {
     }
 
     fn finish(&mut self, id: LockId, commits: bool) {
-        let Some(KeyLock { key, revision, intent, .. }) = self.locks.values().find(|lock| lock.id() == id).cloned()
-        else {
-            return;
-        };
-        self.set_lock(&key, None);
+        let Some(KeyLock { key, revision, intent, .. }) = self.locks.get(&id).cloned() else { return };
+        self.set_lock(id, None);
         let (kind, value) = match intent {
             Intent::Put(value, lifetime) if commits => {
                 let deadline = self.deadline_after_put(&key, lifetime);
@@ -224,16 +234,16 @@ impl Shard {
             .push(Effect::LockReleased(id, Some(Event { kind, key, revision, place: self.header.revision, value })));
     }
 
-    /// Sets or removes a key's transaction lock, and updates the checksum and the undo log.
-    pub(super) fn set_lock(&mut self, key: &Key, lock: Option<KeyLock>) {
-        self.push_undo(Undo::Lock(key.clone(), self.locks.get(key).cloned().map(Box::new)));
-        if let Some((record_key, record)) = self.locks.remove(key).as_ref().map(KeyLock::record) {
+    /// Sets or removes a transaction lock, and updates the checksum and the undo log.
+    pub(super) fn set_lock(&mut self, id: LockId, lock: Option<KeyLock>) {
+        self.push_undo(Undo::Lock(id, self.locks.get(&id).cloned().map(Box::new)));
+        if let Some((record_key, record)) = self.locks.remove(&id).as_ref().map(KeyLock::record) {
             self.sum.subtract(&record_key, &record);
         }
         if let Some(lock) = lock {
             let (record_key, record) = lock.record();
             self.sum.add(&record_key, &record);
-            self.locks.insert(key.clone(), lock);
+            self.locks.insert(id, lock);
         }
     }
 

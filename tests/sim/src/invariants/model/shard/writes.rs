@@ -30,9 +30,8 @@ impl Shard {
             return outcome;
         }
 
-        let is_locked = |key: &Key| self.locks.contains_key(key);
         let outcome = match command {
-            Command::Write(write) if self.owns(&write.key) && is_locked(&write.key) => {
+            Command::Write(write) if self.owns(&write.key) && self.is_locked(&write.key) => {
                 self.effects.push(Effect::Blocked(command.clone(), (at.index, self.header.term)));
                 return CommandOutcome::Locked;
             }
@@ -138,7 +137,7 @@ impl Shard {
     }
 
     pub(super) fn expire(&mut self, deadline: LogTime, key: &Key) -> Revision {
-        if deadline > self.header.time || !self.owns(key) || self.locks.contains_key(key) {
+        if deadline > self.header.time || !self.owns(key) || self.is_locked(key) {
             return Revision(0);
         }
         self.set_deadline_row(deadline, key, false);

@@ -22,6 +22,8 @@ pub struct Data {
     /// Percentage of data operations that are transactions on keys with different hash tags, which may therefore be in
     /// different shards.
     pub spread_percent: u32,
+    /// Percentage of cross-shard transactions that are replaced by a burst of transactions that all read one key.
+    pub shared_percent: u32,
     /// Number of partitions in the simulated topic, or 0 for no topic. Runs with a topic also have transactions that
     /// increment counters.
     pub partitions: u32,
@@ -43,6 +45,7 @@ impl Default for Data {
             interrupted_percent: 0,
             pause_micros_max: 8_000_000,
             spread_percent: 0,
+            shared_percent: 0,
             partitions: 0,
             publish_millis: 1_000,
             forge_millis: 0,
@@ -62,6 +65,7 @@ impl Plan {
             ttl_millis_max: [300, 3_000, 20_000][rng.usize(..3)],
             interrupted_percent: [0, 2, 20][rng.usize(..3)],
             spread_percent: [0, 20, 60, 60][self.stream("spread").usize(..4)],
+            shared_percent: [0, 20][self.stream("shared keys").usize(..2)],
             ..Data::default()
         };
         self.data.partitions = [0, 0, 1, 2][self.stream("topics").usize(..4)];
@@ -155,5 +159,19 @@ impl Plan {
         self.faults.kill = self.faults.kill.max([0.0, 20.0][rng.usize(..2)]);
         self.faults.transfer = self.faults.transfer.max([0.0, 30.0][rng.usize(..2)]);
         self.faults.pause = self.faults.pause.max([0.0, 20.0][rng.usize(..2)]);
+        self.draw_shared_locks();
+    }
+
+    /// Adds bursts of readers of one key to most runs. A quarter of the runs begin at level 5, where read locks are
+    /// exclusive. Their level rises when the last node is upgraded, which may be only after the faults have stopped.
+    fn draw_shared_locks(&mut self) {
+        let mut rng = self.stream("shared locks");
+        self.data.shared_percent = [0, 10, 40][rng.usize(..3)];
+        if rng.u32(..4) == 0 {
+            self.members.older = rng.u64(1..=self.nodes.min(2));
+            self.members.third = self.nodes;
+            self.members.fifth = self.nodes;
+            self.members.upgrades = 20.0 + 40.0 * rng.f64();
+        }
     }
 }

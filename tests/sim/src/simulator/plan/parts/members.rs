@@ -26,6 +26,9 @@ pub struct Members {
     /// Number of nodes whose older build is release 0.1.3 rather than 0.1.2. A node runs its older build before it is
     /// upgraded, or after it is downgraded.
     pub fourth: u64,
+    /// Number of nodes whose older build has level 5, like release 0.1.7, rather than a lower level. A node runs its
+    /// older build before it is upgraded, or after it is downgraded.
+    pub fifth: u64,
     /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
     /// Probability, in percent, that a node whose binary is replaced gets an older release instead of the newest one.
@@ -67,6 +70,7 @@ impl Default for Members {
             second: 0,
             third: 0,
             fourth: 0,
+            fifth: 0,
             upgrades: 0.0,
             back_percent: 0,
             joins: 0,
@@ -132,6 +136,7 @@ impl Members {
     #[must_use]
     pub fn older_build(&self, node: u64) -> Level {
         let build = match node {
+            _ if node <= self.fifth => Level(5),
             _ if node <= self.fourth => Level::FOURTH,
             _ if node <= self.third => Level::THIRD,
             _ if node <= self.second => Level::MEMBERS,

@@ -28,6 +28,7 @@ impl Plan {
             self.members.older = rng.u64(1..=self.nodes);
             self.members.third = self.nodes;
             self.members.upgrades = 6.0 + 30.0 * rng.f64();
+            self.members.fifth = 0;
             self.members.fourth = if rng.bool() { self.nodes } else { 0 };
         }
     }

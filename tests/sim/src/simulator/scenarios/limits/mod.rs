@@ -9,6 +9,7 @@ mod deletes;
 mod expiry;
 mod heavy_writers;
 mod scans;
+mod shared_locks;
 mod steps;
 pub(super) mod timers;
 mod transactions;
@@ -54,6 +55,8 @@ const SCENARIOS: &[Scenario] = &[
         heavy_writers::slow_moves,
         heavy_writers::replacement,
     ),
+    ("many transactions read keys that are rarely written", transactions::two_shards, shared_locks::hot_keys),
+    ("transactions read what the others write", transactions::two_shards, shared_locks::crossing),
 ];
 
 /// Number of scenarios that check latency and resource limits. Any range of this many consecutive seeds runs each

@@ -46,8 +46,35 @@ impl DataClients {
 
 impl World {
     pub(super) fn begin_cross_shard(&mut self, client: usize) {
+        if self.plan.data.shared_percent > 0 && self.data.rng.u32(..100) < self.plan.data.shared_percent {
+            return self.begin_readers_of_one_key(client);
+        }
         let transaction = self.data.draw_cross_shard(self.plan.data.ttl_millis_max);
         self.call_cross_shard(client, transaction, self.now + self.plan.workload.deadline_micros);
+    }
+
+    /// Sends several transactions that each write a key and read or require the same other key, so that they hold its
+    /// lock together. The rest of the workload writes that key far less often than these bursts read it.
+    fn begin_readers_of_one_key(&mut self, client: usize) {
+        let shared_tag = self.data.rng.usize(..2);
+        let shared = key(shared_tag, 1);
+        for _ in 0..self.data.rng.usize(2..=5) {
+            self.data.last += 1;
+            let tag = (shared_tag + self.data.rng.usize(1..KEYS.0)) % KEYS.0;
+            let put = Some((self.data.value(tag), Lifetime::Forever));
+            let mut transaction = Transaction {
+                mutations: vec![Mutation { key: self.data.key_in(tag), put }],
+                // Reading a key that is never written makes each transaction unique.
+                reads: vec![key(tag, KEYS.1 + self.data.last as usize)],
+                ..Transaction::default()
+            };
+            if self.data.rng.bool() {
+                transaction.reads.push(shared.clone());
+            } else {
+                transaction.requirements.push((shared.clone(), self.data.revision_of(&shared)));
+            }
+            self.call_cross_shard(client, transaction, self.now + self.plan.workload.deadline_micros);
+        }
     }
 
     /// Sends a cross-shard transaction, unless an equivalent one was sent before. Returns whether it was sent.

@@ -113,7 +113,7 @@ pub(crate) struct DataClients {
     /// older builds, since the cluster would just reject such writes.
     keeps_deadlines: bool,
     /// The random stream for the bounds of increments, or `None` if the run never supports bounds.
-    bounds_rng: Option<fastrand::Rng>,
+    bounds_rng: Option<Rng>,
 }
 
 impl DataClients {

@@ -199,7 +199,7 @@ pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
         Write { key, action: Action::Delete, condition: Condition::Always, return_previous: false, session: None };
     vec![
         Command::OpenSession(UserId::NOBODY),
-        step(Step::Prepare(Prepare { owner, part, read_bytes_max: 100, is_read_only: false })),
+        step(Step::Prepare(Prepare { owner, part, read_bytes_max: 100, yields_to_writers: false })),
         Command::Write(delete.clone()),
         step(Step::Decide(Decide { stamp, transaction: transaction.clone(), bytes: 100, granted: vec![granted] })),
         step(Step::Resolve(Resolve { owner, floor: stamp.floor, reason: AbortReason::Aborted, locks: vec![lock] })),
