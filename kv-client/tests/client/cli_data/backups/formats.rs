@@ -108,11 +108,11 @@ fn a_backup_has_files_of_format_2_if_the_level_rises_before_the_cut() {
     until(|| has_level(&cluster, Level::NEWEST));
     s3.heal();
     assert_exits_with(backup, 0, "");
-    assert_eq!(formats(&s3), (2, 2));
+    assert_eq!(formats(&s3), (3, 2));
 
     // With no writes in between, this backup reuses every file it can.
     cluster.ok(&format!("backup {URL}"));
-    assert_eq!(formats(&s3), (2, 2));
+    assert_eq!(formats(&s3), (3, 2));
     assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 3);
 }
 
@@ -130,7 +130,7 @@ fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() 
     cluster.fill_with(200, || format!("{:010}", fastrand::u32(..)).repeat(100));
 
     let taken = json(&cluster.ok(&format!("backup {URL} --keep 1 -o json")));
-    assert_eq!(formats(&s3), (2, 2));
+    assert_eq!(formats(&s3), (3, 2));
     assert!(4 * taken["stored_bytes"].as_u64().unwrap() < taken["data_bytes"].as_u64().unwrap(), "{taken}");
 
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 200 keys\n"));
@@ -143,16 +143,16 @@ fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() 
 
 #[test]
 #[ignore = "slow"]
-fn formats_1_and_2_are_restored_and_a_later_one_is_neither_read_nor_pruned() {
+fn formats_1_to_3_are_restored_and_a_later_one_is_neither_read_nor_pruned() {
     let (cluster, url) = backed_up();
-    for format in [1, 2] {
+    for format in 1..=3 {
         relabel(&url, format);
         let new = Cluster::start();
         new.ok(&format!("restore {url}"));
         assert_eq!(new.content(), cluster.content());
     }
 
-    relabel(&url, 3);
+    relabel(&url, 4);
     cluster.kv(&format!("restore {url}")).fails(2, "a later version of kv");
     cluster.kv(&format!("backup {url} --keep 1")).fails(9, "a later version of kv");
     assert_eq!(files(&url, "backups").len(), 2);
