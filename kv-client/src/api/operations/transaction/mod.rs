@@ -231,24 +231,19 @@ impl Transaction {
     /// with such a key, only one can commit.
     fn read_modify_write_keys(&self) -> Vec<Bytes> {
         let steps = &self.steps;
-        let is_changed = |(key, _): &&(Key, Revision)| {
-            steps.mutations.iter().any(|write| write.key == *key && self.may_change_key(write))
-                || steps.increments.iter().any(|increment| increment.key == *key)
+        let is_changed = |(key, revision): &&(Key, Revision)| {
+            // Deleting an absent key doesn't change its revision.
+            let changes_it = |write: &Mutation| write.key == *key && (write.put.is_some() || *revision != Revision(0));
+            steps.mutations.iter().any(changes_it) || steps.increments.iter().any(|increment| increment.key == *key)
         };
         steps.requirements.iter().filter(is_changed).map(|(key, _)| key.as_bytes().clone()).collect()
-    }
-
-    /// Returns `false` if `write` deletes a key that the transaction requires to be absent, which amounts to a read.
-    fn may_change_key(&self, write: &Mutation) -> bool {
-        let requires_absence = |(key, revision): &(Key, Revision)| *key == write.key && *revision == Revision(0);
-        write.put.is_some() || !self.steps.requirements.iter().any(requires_absence)
     }
 
     /// Returns the keys that the transaction puts or deletes outside its primary shard. It has to lock these keys
     /// exclusively, so concurrent transactions that write one of them abort each other.
     fn locked_write_keys<Shard: PartialEq>(&self, shard_of: impl Fn(&Key) -> Shard) -> Vec<Bytes> {
         let Some(primary) = self.steps.written_keys().next().map(&shard_of) else { return Vec::new() };
-        let keys = self.steps.mutations.iter().filter(|write| self.may_change_key(write)).map(|write| &write.key);
+        let keys = self.steps.mutations.iter().map(|write| &write.key);
         keys.filter(|key| shard_of(key) != primary).map(|key| key.as_bytes().clone()).collect()
     }
 
@@ -448,7 +443,6 @@ mod tests {
         assert_eq!(locked(writes.clone()), ["b1", "c1"]);
         assert_eq!(locked(writes.increment("b2", 1).increment("e1", 1)), ["a1", "a2", "c1"]);
         assert!(locked(Transaction::new().get("a1").get("b1")).is_empty());
-        assert!(locked(Transaction::new().put("a1", "").require_absent("b1").delete("b1")).is_empty());
     }
 
     #[tokio::test]
