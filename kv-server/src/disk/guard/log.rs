@@ -164,7 +164,7 @@ impl GuardedLog {
         // Set foreign files aside first, because the node counts as intact as soon as the last copy is written.
         self.set_foreign_files_aside();
         repairable.into_iter().for_each(|number| self.write_back(number));
-        if !self.guard.has_missing_files() {
+        if !self.guard.has_missing_files_in(&self.log.directory) {
             self.guard.mark(&self.log.directory);
         }
         damaged.last().copied()
@@ -390,9 +390,14 @@ impl LogDisk for GuardedLog {
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
+    use kv_core::types::{ClusterId, NodeId};
     use rustix::fs::{Advice, fadvise};
 
     use super::*;
+    use crate::{
+        disk::{DataDirectory, markers},
+        telemetry::metrics::Metrics,
+    };
 
     const BLOCK_BYTES: u64 = 8_192;
 
@@ -418,6 +423,20 @@ mod tests {
         assert!(detects_corruption(BLOCK_BYTES, |file| file.write_all_at(b"older", 0).unwrap()));
         assert!(detects_corruption(BLOCK_BYTES, |file| file.set_len(0).unwrap()));
         assert!(detects_corruption(0, |file| file.set_len(0).unwrap()));
+    }
+
+    #[test]
+    fn a_repaired_log_is_marked_while_a_checkpoint_still_awaits_repair() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(directory.path(), Default::default()).unwrap();
+        let guard = Arc::new(FileGuard::new(data.root().clone(), &Arc::default(), &Metrics::new()).unwrap());
+        let mut log = GuardedLog::open(&guard).unwrap();
+        guard.claim(ClusterId(1), NodeId(1));
+        File::create(directory.path().join("log").join(markers::name(ClusterId(2), NodeId(1)))).unwrap();
+
+        guard.record(&guard.root().join("checkpoints/r1/set-1/base-1"), Probe::Foreign);
+        log.check();
+        assert_eq!(markers::list(&log.log.directory).unwrap(), [markers::name(ClusterId(1), NodeId(1))]);
     }
 
     #[test]

@@ -151,6 +151,10 @@ impl FileGuard {
         self.has_missing_files.load(Ordering::Relaxed)
     }
 
+    fn has_missing_files_in(&self, directory: &DataPath) -> bool {
+        lock(&self.losses).unrepaired.keys().any(|path| path.starts_with(directory.relative()))
+    }
+
     /// Checks whether any WAL segment on disk is truncated, even if the WAL thread has not noticed that yet. Performs
     /// blocking I/O.
     pub(crate) fn has_truncated_segment(&self) -> bool {
