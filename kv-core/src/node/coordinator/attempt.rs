@@ -14,7 +14,6 @@ use crate::{
             two_phase::{AbortReason, Decide, GrantedLock, LockId, Prepare, Resolve, Step, StepAnswer, TransactionId},
         },
         error::{Error, ErrorKind, Outcome, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
-        level::Level,
         types::{Key, Position, Value},
     },
     state::ShardState,
@@ -44,14 +43,13 @@ pub(super) struct CommitAttempt {
 
 impl CommitAttempt {
     /// Starts a two-phase commit attempt, and returns it along with the first protocol step to send. `primary` is the
-    /// state of the primary shard, which decides the commit. `has_reservation` says whether a key is reserved for the
-    /// transaction, because readers blocked an earlier attempt.
+    /// state of the primary shard, which decides the commit. `yields_to_writers` is the flag of its [`Prepare`] steps.
     pub(super) fn begin(
         transaction: &Transaction,
         stamp: SessionStamp,
         turns: BTreeSet<Key>,
         primary: Option<&ShardState>,
-        has_reservation: bool,
+        yields_to_writers: bool,
     ) -> (Self, Step) {
         debug_assert!(turns.is_empty() || transaction.is_read_only(), "only readers take turns");
         let owner = TransactionId::of(transaction, stamp);
@@ -63,11 +61,6 @@ impl CommitAttempt {
         // Keys in the primary shard need no locks, because `Decide` checks and writes them in a single Raft entry.
         let part = transaction.part(|position| arc.is_some_and(|arc| !arc.contains(position)));
 
-        // Shared read locks can overlap without end, so then every reader must yield. The exception is a transaction
-        // with a reservation of its own: two of them could otherwise wait for each other.
-        let shares_locks = primary.is_some_and(|state| state.level() >= Level::SHARED_LOCKS);
-        point!(BlockedWriterDidNotYield if shares_locks && has_reservation);
-        let yields_to_writers = if shares_locks { !has_reservation } else { !turns.is_empty() };
         let mut attempt = Self {
             stamp,
             owner,

@@ -59,8 +59,8 @@
 //! # Submodules
 //!
 //! - [`transactions`] drives a client's transaction to completion, making more than one [`attempt`] if necessary.
-//!   [`sessions`] provides sessions for clients that have none, and [`readers`] queues read-only transactions that need
-//!   the same keys, as long as the shards don't share read locks.
+//!   [`sessions`] provides sessions for clients that have none, and [`readers`] holds back transactions that would
+//!   not get their read locks.
 //! - [`step_sender`] delivers a step to its shard's leader. It uses [`own_requests`] if the leader is local, and
 //!   [`relayed_steps`] if the leader is unreachable from this node.
 //! - [`lock_recovery`] cleans up the locks that other coordinators left behind.

@@ -1,8 +1,10 @@
-//! Per-key queues that order this node's read-only transactions when they need to lock the same keys.
+//! Per-key queues in which this node's transactions wait before they take read locks.
 //!
-//! Below level 6, locks are exclusive, so concurrent readers of a key would abort each other. These queues make them
-//! take turns instead, and also wait while a key's leader has reserved the key for writers. From level 6, no reader
-//! queues here.
+//! Readers wait here while a key's leader has reserved the key for writers. If they retried during that time, they would
+//! needlessly lock their other keys, and the writers of those keys would then get them reserved too.
+//!
+//! Below level 6, locks are exclusive, so concurrent readers of a key would abort each other. There, read-only
+//! transactions also take turns.
 //!
 //! Invariant: the queues only delay attempts. They hold the keys of open transactions, whose number is bounded, and the
 //! keys reserved for writers, for up to one second.
@@ -59,10 +61,12 @@ impl ReaderQueues {
         transaction.keys().filter(|key| !arc.contains(ring::position(key.as_bytes()))).cloned().collect()
     }
 
-    /// Returns whether all of `keys` are free. If not, queues `transaction` on one of the busy keys.
-    pub(super) fn admit(&mut self, transaction: u64, keys: &BTreeSet<Key>) -> bool {
-        let busy = keys.iter().find(|key| self.keys.get(key).is_some_and(|turns| !turns.is_free()));
-        busy.and_then(|key| self.keys.get_mut(key)).map(|turns| turns.waiting.push_back(transaction)).is_none()
+    /// Returns whether all keys of `transaction` that satisfy `waits_for` are free. If not, queues the transaction's
+    /// `number` on one of the busy keys.
+    pub(super) fn admit(&mut self, number: u64, transaction: &Transaction, waits_for: impl Fn(&Key) -> bool) -> bool {
+        let is_busy = |key: &&Key| self.keys.get(key).is_some_and(|turns| !turns.is_free()) && waits_for(key);
+        let busy = transaction.keys().find(is_busy);
+        busy.and_then(|key| self.keys.get_mut(key)).map(|turns| turns.waiting.push_back(number)).is_none()
     }
 
     /// Marks `keys` as in use by a read-only transaction that is starting a commit attempt. All of the keys must be
@@ -86,12 +90,11 @@ impl ReaderQueues {
         }
     }
 
-    /// Keeps read-only transactions from locking `key` for `micros` microseconds, because the shard's leader reserved
+    /// Keeps readers from locking `key` for `micros` microseconds, because the shard's leader reserved
     /// the key for writers.
     pub(super) fn reserve_for_writers(&mut self, key: &Key, micros: u64, steady: Time) {
-        if let Some(turns) = self.keys.get_mut(key) {
-            turns.reserved_until = Some(steady.plus_micros(micros.min(RESERVED_MICROS_MAX)));
-        }
+        let until = steady.plus_micros(micros.min(RESERVED_MICROS_MAX));
+        self.keys.entry(key.clone()).or_default().reserved_until = Some(until);
     }
 
     /// Unblocks the keys whose reservation for writers has expired. Also removes from the queues any transaction that

@@ -26,7 +26,8 @@ use crate::{
             two_phase::{AbortReason, Decision, Prepare, Step, StepAnswer},
         },
         error::{Error, ErrorKind, Outcome, RETRY_SOON_MS},
-        types::{RequestId, ShardId, Time, UserId},
+        level::Level,
+        types::{Key, RequestId, ShardId, Time, UserId},
     },
     node::local_shards::LocalShards,
     turn::{
@@ -164,9 +165,20 @@ impl Transactions {
         let primary = shards.replicas.state(shard);
         let turns = ReaderQueues::keys_to_queue_on(&transaction, primary);
 
+        // Shared read locks can overlap without end, so then every reader must yield. The exception is a transaction
+        // with a reservation of its own: two of them could otherwise wait for each other.
+        let shares_locks = primary.is_some_and(|state| state.level() >= Level::SHARED_LOCKS);
+        let has_reservation =
+            shards.replicas.get(shard).is_some_and(|replica| replica.has_reservation(&transaction, cx.steady));
+        point!(BlockedWriterDidNotYield if shares_locks && has_reservation);
+        let yields_to_writers = if shares_locks { !has_reservation } else { !turns.is_empty() };
+        let needs_read_lock = |key: &Key| {
+            !primary.is_some_and(|state| state.owns(key)) && transaction.written_keys().all(|written| written != key)
+        };
+
         // Wait for the turn before allocating a sequence number, so that a waiting reader doesn't occupy a slot in the
         // session's window.
-        if !self.readers.admit(number, &turns) {
+        if !self.readers.admit(number, &transaction, |key| yields_to_writers && needs_read_lock(key)) {
             return self.set_phase(number, Phase::Yielding);
         }
 
@@ -189,9 +201,7 @@ impl Transactions {
         };
 
         self.readers.take(&turns);
-        let has_reservation =
-            shards.replicas.get(shard).is_some_and(|replica| replica.has_reservation(&transaction, cx.steady));
-        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, turns, primary, has_reservation);
+        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, turns, primary, yields_to_writers);
         self.set_phase(number, Phase::Attempting(Box::new(attempt)));
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
     }
@@ -243,13 +253,12 @@ impl Transactions {
         let OpenTransaction { shard, transaction, has_yielded, phase, .. } = self.open.get_mut(&number)?;
         let Phase::Attempting(attempt) = phase else { return None };
         if let Ok(StepAnswer::YieldToWriters(key, micros)) = &result {
-            // The key is temporarily reserved for writers. Make its other readers wait on this node, so that they don't
-            // needlessly lock their other keys.
-            self.readers.reserve_for_writers(key, *micros, cx.steady);
-            // If this transaction is such a writer, its retry needs to know. A client's retry is a new request.
+            // The key is reserved for writers. If this transaction is one, its retry needs to know, and a client's retry
+            // is a new request. Otherwise the key's readers wait on this node.
             if prepare.part.written_keys().any(|written| written == key) {
                 shards.replicas.work_on(*shard, cx, |replica, cx| replica.record_foreign_reservation(key, cx.steady));
             } else {
+                self.readers.reserve_for_writers(key, *micros, cx.steady);
                 *has_yielded = true;
             }
         }

@@ -4,8 +4,10 @@
 //! which a key is free. So when a read lock blocks a writer, the leader refuses new read locks on that key. The current
 //! readers finish, and the writer's retry finds the key free.
 //!
-//! A reservation ends when a writer is through, or after [`RESERVED_MICROS`] if none returns. Only a read lock or a
-//! waiting reader can start or extend a reservation, so busy writers can't starve readers either.
+//! A reservation ends when a writer is through, or after [`RESERVED_MICROS`] if none returns. Each conflict costs a
+//! cross-shard writer a backoff, so a busy one that is blocked again right away gets a *long* reservation, which lasts
+//! the full time. Only a read lock or a waiting reader can start or extend a reservation, and a long one is followed by a
+//! short one, so busy writers can't starve readers either.
 //!
 //! Two transactions may each read what the other writes. If both yielded, neither would use its reservation. A
 //! transaction that has a reservation therefore ignores those of others. Its coordinator looks that up in the primary
@@ -24,9 +26,11 @@ use crate::model::{
 /// Maximum time for which a key stays reserved after readers blocked a writer, in microseconds. It covers two retries,
 /// each after a backoff of up to 250 ms, because the first retry may be blocked in another shard.
 const RESERVED_MICROS: u64 = 500_000;
-/// How long a key stays reserved after a cross-shard transaction wrote it, in microseconds. Each conflict costs such a
-/// writer a backoff, so a busy writer would lose most of its throughput if readers returned after every write.
-const LINGER_MICROS: u64 = 20_000;
+/// A cross-shard writer counts as busy if readers block it within this many microseconds of its previous write. That
+/// covers the time in which the readers return.
+const BUSY_MICROS: u64 = 150_000;
+/// How long a coordinator should hold back the readers of a key with a short reservation, in microseconds.
+pub(super) const YIELD_MICROS: u64 = 50_000;
 /// Maximum number of contended keys tracked per shard. Additional keys are ignored until existing entries expire.
 const KEYS_MAX: usize = 1_024;
 
@@ -59,31 +63,38 @@ struct Reservation {
     /// The slowest kind of writer that the key is reserved for.
     kind: WriterKind,
     blocked_at: Time,
-    /// When a cross-shard transaction last wrote the key, or `None` if the blocked writer is not through yet.
+    /// When a cross-shard transaction wrote the key, which ended the reservation.
     written_at: Option<Time>,
+    is_long: bool,
 }
 
 impl Reservation {
     fn is_active(&self, steady: Time) -> bool {
-        steady < self.blocked_at.plus_micros(RESERVED_MICROS)
-            && self.written_at.is_none_or(|at| steady < at.plus_micros(LINGER_MICROS))
+        steady < self.end() && self.written_at.is_none()
+    }
+
+    fn end(&self) -> Time {
+        self.blocked_at.plus_micros(RESERVED_MICROS)
     }
 }
 
 impl ContendedKeys {
     /// Reserves `key` for writers, because a reader has just blocked one.
     pub(super) fn reserve(&mut self, key: &Key, kind: WriterKind, steady: Time) {
-        let pending = self.active(key, steady).filter(|earlier| earlier.written_at.is_none());
-        let kind = pending.map_or(kind, |earlier| earlier.kind.max(kind));
-        let reservation = Reservation { kind, blocked_at: steady, written_at: None };
-        self.all_expired_at = steady.plus_micros(RESERVED_MICROS);
+        let written_at = self.reservations.get(key).and_then(|earlier| earlier.written_at);
+        let is_long = kind == WriterKind::Retrying && written_at.is_some_and(|at| steady < at.plus_micros(BUSY_MICROS));
+        let mut reservation = Reservation { kind, blocked_at: steady, written_at: None, is_long };
+        if let Some(earlier) = self.active(key, steady) {
+            (reservation.kind, reservation.is_long) = (earlier.kind.max(kind), earlier.is_long);
+        }
+        self.all_expired_at = reservation.end();
         if let Some(earlier) = self.reservations.get_mut(key) {
             *earlier = reservation;
             return;
         }
 
         // Expired entries are only removed here, to make space for a new one.
-        self.reservations.retain(|_, reservation| reservation.is_active(steady));
+        self.reservations.retain(|_, reservation| steady < reservation.end());
         // Copy the key, so that it doesn't keep the whole log entry's buffer alive.
         let copy = Key::new(key.as_bytes().to_vec()).ok().filter(|_| self.reservations.len() < KEYS_MAX);
         self.reservations.extend(copy.map(|key| (key, reservation)));
@@ -94,9 +105,11 @@ impl ContendedKeys {
         let Some(reservation) = self.reservations.get_mut(key).filter(|held| held.is_active(steady)) else { return };
         match (reservation.kind, kind) {
             (WriterKind::Waiting, _) => drop(self.reservations.remove(key)),
-            (WriterKind::Retrying, WriterKind::Retrying) => reservation.written_at = Some(steady),
-            // Otherwise frequent single writes would let readers back in before the transaction returns.
-            (WriterKind::Retrying, WriterKind::Waiting) => {}
+            (WriterKind::Retrying, WriterKind::Retrying) if !reservation.is_long => {
+                reservation.written_at = Some(steady)
+            }
+            // A single write doesn't count, or it would let readers back in before the transaction returns.
+            (WriterKind::Retrying, _) => {}
         }
     }
 
@@ -106,13 +119,14 @@ impl ContendedKeys {
         steady < self.all_expired_at
     }
 
-    pub(super) fn is_reserved(&self, key: &Key, steady: Time) -> bool {
-        self.active(key, steady).is_some()
+    /// Returns for how many microseconds the readers of `key` should wait, or `None` if it is not reserved.
+    pub(super) fn reserved_micros(&self, key: &Key, steady: Time) -> Option<u64> {
+        self.active(key, steady).map(|held| if held.is_long { held.end().micros_since(steady) } else { YIELD_MICROS })
     }
 
-    /// Returns whether `key` is reserved for a cross-shard transaction that has not written it yet.
+    /// Returns whether `key` is reserved for cross-shard transactions.
     pub(super) fn awaits_retry(&self, key: &Key, steady: Time) -> bool {
-        self.active(key, steady).is_some_and(|held| held.kind == WriterKind::Retrying && held.written_at.is_none())
+        self.active(key, steady).is_some_and(|held| held.kind == WriterKind::Retrying)
     }
 
     fn active(&self, key: &Key, steady: Time) -> Option<&Reservation> {

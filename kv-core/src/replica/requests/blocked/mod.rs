@@ -18,7 +18,7 @@ mod overdue;
 use std::collections::BTreeMap;
 
 use self::{
-    contended::{ContendedKeys, WriterKind},
+    contended::{ContendedKeys, WriterKind, YIELD_MICROS},
     overdue::{OverdueKeys, partition_head},
 };
 use super::{
@@ -50,9 +50,6 @@ use crate::{
 /// Maximum total size in bytes of the writes that are blocked on locks in one shard. Additional writes are rejected as
 /// overloaded.
 const BLOCKED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// How long a coordinator should hold back the readers of a reserved key before one tries again, in microseconds. Most
-/// reservations end long before their limit.
-const YIELD_MICROS: u64 = 50_000;
 
 /// The requests of one replica that are blocked on transaction locks.
 #[derive(Debug, Default)]
@@ -199,16 +196,18 @@ impl BlockedRequests {
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let part = &prepare.part;
         let is_written = |key: &Key| part.written_keys().any(|written| written == key);
-        let is_reserved = |key: &Key| {
-            self.contended.is_reserved(key, steady)
-                || partition_head(key).is_some_and(|head| self.contended.is_reserved(&head, steady))
+        let reserved = |key: &Key| {
+            let of_partition = partition_head(key).and_then(|head| self.contended.reserved_micros(&head, steady));
+            let micros = self.contended.reserved_micros(key, steady).max(of_partition)?;
+            (!is_written(key)).then(|| (micros, key.clone()))
         };
+        // Report the longest reservation, so that a single wait by the coordinator covers all of them.
         if prepare.yields_to_writers
             && self.contended.may_have_reservations(steady)
-            && let Some(key) = part.keys().find(|key| is_reserved(key) && !is_written(key))
+            && let Some((micros, key)) = part.keys().filter_map(reserved).max()
         {
             point!(ReaderYielded);
-            return Some(StepAnswer::YieldToWriters(key.clone(), YIELD_MICROS));
+            return Some(StepAnswer::YieldToWriters(key, micros));
         }
 
         for key in part.keys() {
@@ -221,7 +220,7 @@ impl BlockedRequests {
             }
 
             // Only read-only commands are waiting for this key. They go first, but a writer gets the key next.
-            if !waiting.is_empty() && !self.contended.is_reserved(key, steady) {
+            if !waiting.is_empty() && self.contended.reserved_micros(key, steady).is_none() {
                 if !is_written(key) {
                     return Some(StepAnswer::NotGranted(AbortReason::Aborted));
                 }

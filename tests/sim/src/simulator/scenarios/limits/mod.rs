@@ -57,6 +57,7 @@ const SCENARIOS: &[Scenario] = &[
     ),
     ("many transactions read keys that are rarely written", transactions::two_shards, shared_locks::hot_keys),
     ("transactions read what the others write", transactions::two_shards, shared_locks::crossing),
+    ("a transaction reads the keys of busy writers", shared_locks::three_shards, shared_locks::busy_writers),
 ];
 
 /// Number of scenarios that check latency and resource limits. Any range of this many consecutive seeds runs each

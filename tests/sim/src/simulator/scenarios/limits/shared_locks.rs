@@ -7,8 +7,9 @@ use kv_core::{
     types::{Key, RequestId, ShardId, Ttl},
 };
 
-use super::transactions::tags;
+use super::transactions::{tag_of, tags};
 use crate::simulator::{
+    plan::Plan,
     scenarios::changes::stage::{SECOND, ScenarioDriver, StepResult},
     world::{World, data::key},
 };
@@ -35,6 +36,8 @@ enum Load {
     /// Writes the caller's own key and one hot key of the other shard, and reads a second hot key there. Callers with
     /// the same primary shard swap the two hot keys.
     CrossingElsewhere,
+    /// Writes the primary shard's hot key, and the caller's own key in the other shard.
+    Writing,
 }
 
 /// An open cross-shard transaction without a session, which its coordinator retries until it commits or times out.
@@ -90,6 +93,7 @@ impl Callers {
             Load::Unrelated => (vec![own_key], vec![key(other, FIRST_UNWRITTEN - 1 - caller)]),
             Load::Shared => (vec![own_key], vec![key(own, HOT), key(other, HOT)]),
             Load::Crossing => (vec![key(own, HOT)], vec![key(other, HOT)]),
+            Load::Writing => (vec![key(own, HOT), key(other, FIRST_OWN + caller)], Vec::new()),
             Load::CrossingElsewhere => {
                 let first = caller / 2 % 2;
                 (vec![own_key, key(other, HOT + first)], vec![key(other, HOT + 1 - first)])
@@ -235,6 +239,47 @@ pub(crate) fn crossing(stage: &mut ScenarioDriver) -> StepResult {
         let commits = callers.run_for(stage.world, SECONDS * SECOND)?;
         if commits < SECONDS * COMMITS_PER_SECOND_MIN {
             stage.world.fail("of transactions that meet, some commit", format!("{commits} commits in {SECONDS} s"));
+        }
+    }
+    callers.stop(stage);
+    Ok(())
+}
+
+pub(crate) fn three_shards(plan: &mut Plan) {
+    plan.shards = 3;
+}
+
+/// Busy writers use one hot key in each of two shards, and a transaction from a third shard reads both. An attempt that
+/// is refused one key briefly locks the other, which gets that one reserved too. The reader must not be locked out of
+/// the two keys in turn.
+pub(crate) fn busy_writers(stage: &mut ScenarioDriver) -> StepResult {
+    const PRIMARY: ShardId = ShardId(3);
+    const READS: usize = 3;
+    const READ_MICROS_MAX: u64 = 2 * SECOND;
+
+    let mut callers = Callers::start(stage, Load::Writing)?;
+    callers.open.truncate([2, 8][stage.world.plan.stream("writers").usize(..2)]);
+    let world = &mut *stage.world;
+    let tag = tag_of(world, PRIMARY)?;
+    let hot = callers.tags.map(|(_, tag)| key(tag, HOT));
+    // The reads of one key get it reserved, so that the reservations of the two keys end at different times.
+    for (hot, writes) in [(&hot[..1], false), (&hot[..], false), (&hot[..1], true), (&hot[..], true)] {
+        let pause = world.plan.stream("pause").u64(..SECOND / 2);
+        callers.run_for(world, pause)?;
+        for _ in 0..READS {
+            let end = world.now + READ_MICROS_MAX;
+            let mut has_committed = false;
+            while !has_committed && world.failure.is_none() {
+                let mut transaction = putting(world, tag, writes.then(|| key(tag, FIRST_OWN)).into_iter().collect());
+                transaction.reads.extend_from_slice(hot);
+                let call = Call::send(world, PRIMARY, transaction)?;
+                callers.run(world, 2 * READ_MICROS_MAX, |world| {
+                    call.take_answer(world).inspect(|committed| has_committed = *committed).is_some()
+                })?;
+                if world.now > end {
+                    world.fail("writers don't starve a reader", "a read has waited for two seconds".to_owned());
+                }
+            }
         }
     }
     callers.stop(stage);

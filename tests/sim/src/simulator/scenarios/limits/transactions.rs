@@ -92,12 +92,14 @@ fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bo
 
 /// Returns each of the two shards together with the number of a hash tag that maps to it.
 pub(super) fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str> {
-    let tags = [SHARD, OTHER_SHARD].map(|shard| {
-        let arc = world.machines[0].shard_status(shard)?.arc?;
-        Some((shard, (0..100).find(|tag| arc.contains(ring::position(key(*tag, 0).as_bytes())))?))
-    });
-    let [Some(one), Some(other)] = tags else { return Err("each shard has a hash tag") };
-    Ok([one, other])
+    Ok([(SHARD, tag_of(world, SHARD)?), (OTHER_SHARD, tag_of(world, OTHER_SHARD)?)])
+}
+
+/// Returns the number of a hash tag that maps to `shard`.
+pub(super) fn tag_of(world: &World, shard: ShardId) -> Result<usize, &'static str> {
+    let arc = world.machines[0].shard_status(shard).and_then(|status| status.arc);
+    let tag = arc.and_then(|arc| (0..100).find(|tag| arc.contains(ring::position(key(*tag, 0).as_bytes()))));
+    tag.ok_or("each shard has a hash tag")
 }
 
 /// One client repeatedly writes two keys, first alone and then while other clients read both keys as fast as they can.
