@@ -116,7 +116,7 @@ impl Server {
         let mut directory = open_directory(&mut config)?;
         honor_lease_promises(directory.root(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
-        let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
+        let node = known.or(config.join.is_empty().then_some(config.node));
         let shared = Shared::new(&config, directory.root().clone(), node, tls, host)?;
         directory.guard_with(shared.files.at_start());
         if let Some(advice) = config.loopback_advice(addresses.peer, addresses.client) {

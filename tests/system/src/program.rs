@@ -63,7 +63,6 @@ const CHAOS: Groups = &[
 ];
 
 /// Entry point of `kv-test`. If `subcommand` is given, it is inserted before the process's command-line arguments.
-#[must_use]
 pub fn main(subcommand: Option<&str>) -> ExitCode {
     if env::var_os(chaos::keeper::VARIABLE).is_some() {
         return chaos::keeper::main(&env::args_os().skip(1).collect::<Vec<_>>());

@@ -120,7 +120,7 @@ impl NearCache {
             Operation::Get { key, consistency: Consistency::Bounded(bound), read: KeyRead::Entry }
                 if *bound >= BOUND_MIN =>
             {
-                Some((key, *bound)).filter(|_| !Partition::is_group(key.as_bytes()))
+                (!Partition::is_group(key.as_bytes())).then_some((key, *bound))
             }
             _ => None,
         };

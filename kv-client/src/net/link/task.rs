@@ -18,11 +18,7 @@ use tokio::{sync::Mutex, time::timeout};
 use tonic::{Extensions, Request, Streaming, transport::Channel};
 
 use super::{Host, StreamOrdinal, codec::open_batch, outgoing::Outgoing, shared::Shared};
-use crate::net::{
-    convert,
-    dial::dialer::explain_timeout,
-    transport::{Dial, OnData},
-};
+use crate::net::{convert, dial::dialer::explain_timeout, transport::Dial};
 
 /// A connection that several links can share. It is closed when the last of their streams closes.
 pub(crate) type Connection = Arc<Mutex<Weak<Channel>>>;
@@ -67,7 +63,7 @@ impl Task {
     /// backoff, because this task only connects when operations are queued, and the router sends none to a node that
     /// just failed.
     pub(super) async fn run(self) {
-        for stream in 1.. {
+        for stream in 1..u64::MAX {
             self.shared.wait_for_demand().await;
             let reason = match timeout(self.connect_timeout, self.open(stream)).await {
                 Ok(Ok(open)) => {
@@ -87,7 +83,7 @@ impl Task {
         let Some(connection) = &self.connection else {
             // On a dedicated connection, all incoming data belongs to this link.
             let shared = Arc::clone(&self.shared);
-            let on_data = OnData(Arc::new(move || shared.record_partial_message()));
+            let on_data = Arc::new(move || shared.record_partial_message());
             let dialing = self.dialer.dial_observed(self.node, &self.address, on_data);
             return dialing.await.map(Arc::new).map_err(|reason| reason.to_string());
         };

@@ -15,10 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const DATA_BYTES_MIN: usize = 256;
 
 /// A callback that is invoked whenever a connection reads data from its socket.
-// This is a newtype rather than an alias because Rust 1.90 can't prove that a future is `Send` if a connector inside it
-// captures the bare `dyn Fn`.
-#[derive(Clone)]
-pub struct OnData(pub Arc<dyn Fn() + Send + Sync>);
+pub type OnData = Arc<dyn Fn() + Send + Sync>;
 
 pub(super) struct Observed<S> {
     pub(super) socket: S,
@@ -33,7 +30,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.socket).poll_read(context, buffer);
-        if let Some(OnData(on_data)) = &self.on_data
+        if let Some(on_data) = &self.on_data
             && buffer.filled().len() - before >= DATA_BYTES_MIN
         {
             on_data();

@@ -224,7 +224,7 @@ impl Offer {
         let Some(mut reading) = next else { return Some((bytes, None)) };
 
         let hashed = size.saturating_sub(HASH_BYTES).saturating_sub(offset).min(bytes.len() as u64);
-        reading.hasher.write(&bytes[..usize::try_from(hashed).map_or(0, |hashed| hashed)]);
+        reading.hasher.write(&bytes[..usize::try_from(hashed).unwrap_or(0)]);
         reading.offset += bytes.len() as u64;
         if reading.offset < size {
             self.reading = Some(reading);

@@ -14,7 +14,7 @@ pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// A set of message offsets, stored as sorted, non-empty ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Offsets(SmallVec<[Range<u64>; 2]>);
+pub struct Offsets(SmallVec<Range<u64>, 2>);
 
 impl Offsets {
     /// Iterates in ascending order over the offsets at or above `offset`.

@@ -54,7 +54,7 @@ impl Deadlines {
         // A shard's time is only set once it gets its first key with a TTL.
         let may_have_rows = header.time > LogTime(0);
         Self {
-            first_row: may_have_rows.then(|| RecordKey::from_slice(&[SPACE_DEADLINES])),
+            first_row: may_have_rows.then(|| RecordKey::from([SPACE_DEADLINES])),
             backlogs: Default::default(),
             added_rows: 0,
         }

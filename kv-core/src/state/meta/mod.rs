@@ -107,8 +107,8 @@ const KIND_CHOSEN_LEADER: u8 = 20;
 /// prefix, and are distinguished by their shorter keys.
 fn key(kind: u8, id: u64) -> RecordKey {
     let mut key = RecordKey::new();
-    key.extend_from_slice(&[SPACE_NODES, kind]);
-    key.extend_from_slice(&id.to_be_bytes());
+    key.extend_from_slice_copy(&[SPACE_NODES, kind]);
+    key.extend_from_slice_copy(&id.to_be_bytes());
     key
 }
 

@@ -46,10 +46,18 @@ pub fn entry_key(key: &Key) -> RecordKey {
     match short.get_mut(1..=name.len()) {
         Some(rest) => {
             rest.copy_from_slice(name);
-            RecordKey::from_buf_and_len(short, 1 + name.len())
+            first_bytes(short, 1 + name.len())
         }
-        None => RecordKey::from_vec([&[SPACE_ENTRIES], &name[..]].concat()),
+        None => RecordKey::from([&[SPACE_ENTRIES], &name[..]].concat()),
     }
+}
+
+/// Copying the whole array is faster than copying a slice of variable length.
+#[inline]
+fn first_bytes(bytes: [u8; 24], count: usize) -> SmallVec<u8, 24> {
+    let mut first = SmallVec::from(bytes);
+    first.truncate(count);
+    first
 }
 
 /// Returns the record key under which a session is stored.
@@ -75,7 +83,7 @@ pub fn session_of_key(key: &[u8]) -> Option<SessionId> {
 fn numbered_key(space: u8, number: u64) -> RecordKey {
     let mut out = RecordKey::new();
     out.push(space);
-    out.extend_from_slice(&number.to_be_bytes());
+    out.extend_from_slice_copy(&number.to_be_bytes());
     out
 }
 
@@ -83,7 +91,7 @@ fn numbered_key(space: u8, number: u64) -> RecordKey {
 #[must_use]
 pub fn deadline_key(deadline: LogTime, key: &Key) -> RecordKey {
     let mut out = numbered_key(SPACE_DEADLINES, deadline.0);
-    out.extend_from_slice(key.as_bytes());
+    out.extend_from_slice_copy(key.as_bytes());
     out
 }
 
@@ -126,8 +134,8 @@ pub(crate) fn parse_additional_lock_key(key: &[u8]) -> Option<(Revision, &[u8])>
 pub(crate) fn child_session_key(to: ShardId, session: SessionId) -> RecordKey {
     let mut key = RecordKey::new();
     key.push(SPACE_CHILD_SESSIONS);
-    key.extend_from_slice(&to.0.to_be_bytes());
-    key.extend_from_slice(&session.0.to_be_bytes());
+    key.extend_from_slice_copy(&to.0.to_be_bytes());
+    key.extend_from_slice_copy(&session.0.to_be_bytes());
     key
 }
 
@@ -165,7 +173,7 @@ pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
 /// deadline and the revision. For any other key, it is just the revision. The two forms can't be confused, because an
 /// encoded revision never starts with a zero byte.
 #[inline]
-pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<[u8; 24]> {
+pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<u8, 24> {
     /// A fixed-size buffer for a record's prefix, with the number of bytes used. It avoids pushing single bytes onto a
     /// `SmallVec`, which is slow and would happen on every write.
     struct Head([u8; 24], usize);
@@ -184,7 +192,7 @@ pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> Smal
         put_varint(&mut head, deadline.0);
     }
     put_varint(&mut head, revision.0);
-    SmallVec::from_buf_and_len(head.0, head.1)
+    first_bytes(head.0, head.1)
 }
 
 /// Decodes a record written by [`StoredEntry::encode`]. The returned value shares the input buffer.

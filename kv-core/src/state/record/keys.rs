@@ -53,4 +53,4 @@ pub fn data_bytes(key: &[u8], value_bytes: usize) -> u64 {
 
 /// The storage key of a record. Keys of up to 24 bytes (a user key of up to 23 bytes) are stored inline, without a heap
 /// allocation.
-pub type RecordKey = SmallVec<[u8; 24]>;
+pub type RecordKey = SmallVec<u8, 24>;

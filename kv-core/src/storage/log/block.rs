@@ -229,7 +229,7 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: SectorStamp, leve
 
     // Sector writes are atomic. If all sectors have the stamp, the block was written completely and may have been
     // acknowledged, so it must not be discarded as torn.
-    if block.chunks_exact(SECTOR_BYTES).any(|sector| SectorStamp::read(sector) != Some(stamp)) {
+    if block.as_chunks::<SECTOR_BYTES>().0.iter().any(|sector| SectorStamp::read(sector) != Some(stamp)) {
         return BlockRead::Torn;
     }
     BlockRead::Corrupt("the content of a block is damaged")
@@ -239,7 +239,7 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: SectorStamp, leve
 /// sector.
 pub(crate) fn payload(block: &[u8], header: &Header) -> Bytes {
     let mut out = Vec::with_capacity(block.len());
-    for (position, sector) in block.chunks_exact(SECTOR_BYTES).enumerate() {
+    for (position, sector) in block.as_chunks::<SECTOR_BYTES>().0.iter().enumerate() {
         out.extend_from_slice(&sector[if position == 0 { PAYLOAD_START } else { STAMP_BYTES }..]);
     }
     out.truncate(header.payload_bytes);
@@ -249,7 +249,7 @@ pub(crate) fn payload(block: &[u8], header: &Header) -> Bytes {
 /// Writes `stamp` at the start of every sector of a WAL block.
 pub(crate) fn restamp(block: &mut [u8], stamp: SectorStamp) {
     let stamp = stamp.encode();
-    for sector in block.chunks_exact_mut(SECTOR_BYTES) {
+    for sector in block.as_chunks_mut::<SECTOR_BYTES>().0 {
         sector[..STAMP_BYTES].copy_from_slice(&stamp);
     }
 }
@@ -257,13 +257,13 @@ pub(crate) fn restamp(block: &mut [u8], stamp: SectorStamp) {
 /// Returns whether every sector of a WAL block starts with `stamp`.
 pub(crate) fn is_stamped(block: &[u8], stamp: SectorStamp) -> bool {
     let stamp = stamp.encode();
-    block.chunks_exact(SECTOR_BYTES).all(|sector| sector.starts_with(&stamp))
+    block.as_chunks::<SECTOR_BYTES>().0.iter().all(|sector| sector.starts_with(&stamp))
 }
 
 /// Iterates over the complete WAL sectors in `bytes` that start with a valid stamp (a segment and block number), and
 /// yields each one's byte offset and stamp.
 pub(crate) fn stamps(bytes: &[u8]) -> impl Iterator<Item = (usize, SectorStamp)> {
-    let sectors = bytes.chunks_exact(SECTOR_BYTES).enumerate();
+    let sectors = bytes.as_chunks::<SECTOR_BYTES>().0.iter().enumerate();
     sectors.filter_map(|(position, sector)| Some((position * SECTOR_BYTES, SectorStamp::read(sector)?)))
 }
 
@@ -308,7 +308,7 @@ fn read_header(sector: &[u8], stamp: SectorStamp, level_max: Level) -> Result<Op
 
 fn payload_crc(block: &[u8], stamp: SectorStamp) -> u32 {
     let mut hasher = stamp.seed();
-    for (position, sector) in block.chunks_exact(SECTOR_BYTES).enumerate() {
+    for (position, sector) in block.as_chunks::<SECTOR_BYTES>().0.iter().enumerate() {
         hasher.update(&sector[if position == 0 { PAYLOAD_START } else { STAMP_BYTES }..]);
     }
     hasher.finalize()

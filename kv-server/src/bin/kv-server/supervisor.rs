@@ -14,7 +14,7 @@ use tokio::time::sleep;
 /// readiness depends on other nodes, whose systemd units may be waiting for this node's unit.
 pub(crate) async fn report_running(nodes: Vec<&Server>) -> Infallible {
     notify(NotifyState::Ready);
-    let Some(timeout) = sd_notify::watchdog_enabled() else { return pending().await };
+    let Some(timeout) = sd_notify::watchdog_enabled() else { pending().await };
     loop {
         if !join_all(nodes.iter().map(|node| node.is_responsive())).await.contains(&false) {
             notify(NotifyState::Watchdog);

@@ -158,7 +158,7 @@ impl Hub {
 
     async fn run_maintenance(self: Rc<Self>) {
         let mut tight_for = Duration::ZERO;
-        for tick in 1_u64.. {
+        for tick in 1..u64::MAX {
             sleep(TICK).await;
             self.evict_and_shrink_feeds();
             if tick.is_multiple_of(USER_EVICTION_TICKS) {

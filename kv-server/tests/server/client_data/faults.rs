@@ -77,7 +77,7 @@ async fn a_scan_and_a_watch_continue_during_writes_and_a_split() {
 
     let writer = client.clone();
     let writer = tokio::spawn(async move {
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             writer.put(format!("key/{:03}+", number * 7 % 600), number.to_string()).await.unwrap();
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -257,7 +257,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
         let client = client.clone();
         let acknowledged = &acknowledged;
         async move {
-            for number in 0.. {
+            for number in 0..u64::MAX {
                 let key = format!("{task}-{number}");
                 client.put(&key, "v").durability(kv_client::Durability::Async).await.unwrap();
                 acknowledged.borrow_mut().push(key);

@@ -109,7 +109,7 @@ impl Run {
         let host = &mut self.hosts[other];
         let Some(bootstrapper) = &mut host.bootstrapper else {
             self.replacements += u32::from(member < LISTED && other < LISTED);
-            host.member_of = Some(record).filter(|_| member < LISTED);
+            host.member_of = (member < LISTED).then_some(record);
             return;
         };
 

@@ -173,7 +173,9 @@ fn messages(map: &v1::ShardMap, member: u64, keys: u64, is_put: bool) -> Vec<Byt
     };
     let mut all: Vec<_> = (0..keys).filter_map(operation).collect();
     fastrand::Rng::with_seed(1).shuffle(&mut all);
-    all.chunks_exact(BATCH_OPERATIONS)
+    all.as_chunks::<BATCH_OPERATIONS>()
+        .0
+        .iter()
         .map(|ops| v1::BatchRequest { ops: ops.to_vec() }.encode_to_vec().into())
         .collect()
 }

@@ -199,7 +199,7 @@ fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
 
         let stamp = [&segment.0.to_le_bytes()[..], &number.to_le_bytes()].concat();
         let check = crc32fast::hash(&stamp).to_le_bytes();
-        for sector in bytes[offset..end].chunks_exact_mut(SECTOR) {
+        for sector in bytes[offset..end].as_chunks_mut::<SECTOR>().0 {
             sector[..12].copy_from_slice(&stamp);
             sector[12..16].copy_from_slice(&check);
         }
@@ -210,7 +210,7 @@ fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
             bytes.for_each(|bytes| hasher.update(bytes));
             hasher.finalize()
         };
-        let parts = bytes[offset..end].chunks_exact(SECTOR).enumerate();
+        let parts = bytes[offset..end].as_chunks::<SECTOR>().0.iter().enumerate();
         let payload = crc(&mut parts.map(|(position, sector)| &sector[if position == 0 { 48 } else { 16 }..]));
 
         let header = &mut bytes[offset + 16..offset + 48];

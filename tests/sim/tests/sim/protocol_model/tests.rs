@@ -136,8 +136,8 @@ fn walk(scenario: Scenario) -> usize {
         Ok(coverage) => coverage,
         Err(trace) => panic!("the protocol is wrong:\n{trace}"),
     };
-    for txn in 0..scenario.transactions.len() {
-        assert!(coverage.commits[txn], "T{txn} commits in no run, so the scenario proves little");
+    for (txn, commits) in coverage.commits[..scenario.transactions.len()].iter().enumerate() {
+        assert!(commits, "T{txn} commits in no run, so the scenario proves little");
     }
     println!("{} states", coverage.states);
     coverage.states

@@ -156,7 +156,7 @@ impl HonestClients {
             let newcomers = Arc::clone(&newcomers);
             let address = cluster.addresses(attacked).client.to_string();
             async move {
-                for number in 0.. {
+                for number in 0..u64::MAX {
                     tokio::spawn(Arc::clone(&newcomers).run_newcomer(address.clone(), number));
                     sleep(NEWCOMER_INTERVAL).await;
                 }

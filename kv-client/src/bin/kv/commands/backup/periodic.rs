@@ -88,10 +88,8 @@ impl PeriodicBackup<'_> {
                     return Err(exit_with_state(NO_BACKUP_MESSAGE)(error));
                 }
                 Err(RunError::Setup(error) | RunError::Other(error)) => {
-                    exit_with_state("No backup was made. Earlier ones are intact, and this command tries again.")(
-                        error,
-                    )
-                    .report();
+                    let state = "No backup was made. Earlier ones are intact, and this command tries again.";
+                    let _exit_code = exit_with_state(state)(error).report();
                 }
             }
 
