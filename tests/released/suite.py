@@ -39,10 +39,6 @@ def read_junit(report: Path, file: str, ended: Ended) -> list[Outcome]:
 
     outcomes = []
     for case in cases:
-        # Node.js 20 also reports the tests that it was not asked to run.
-        if case.find("skipped[@message='test name does not match pattern']") is not None:
-            continue
-
         faults = [child for child in case if child.tag in ["failure", "error", "skipped"]]
         failure = "\n".join(f"{fault.tag}: {fault.get('message')}\n{fault.text or ''}" for fault in faults)
         outcomes.append(Outcome(f"{file}::{case.get('name')}", failure or None))

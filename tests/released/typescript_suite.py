@@ -22,13 +22,13 @@ def compile_tests(suite: Suite) -> None:
         require(["node_modules/.bin/tsc", "-p", project], folder)
 
 
-def run_matching(suite: Suite, file: str, pattern: str) -> list[Outcome]:
+def run_matching(suite: Suite, file: str, filters: list[str]) -> list[Outcome]:
     folder = suite.sources / FOLDER
     report = folder / "tests" / f"{file}.xml"
     report.unlink(missing_ok=True)
 
     # With `--test`, Node.js would count a file without tests as a test that has passed.
-    options = ["--test-reporter=junit", f"--test-reporter-destination={report}", f"--test-name-pattern={pattern}"]
+    options = ["--test-reporter=junit", f"--test-reporter-destination={report}", *filters]
     command = ["node", *options, f"build/tests/{file.removesuffix('.ts')}.js"]
     ended = attempt(command, folder, {"KV_PROGRAMS": str(suite.build.directory)}, FILE_SECS_MAX)
     return read_junit(report, file, ended)
@@ -37,10 +37,9 @@ def run_matching(suite: Suite, file: str, pattern: str) -> list[Outcome]:
 def run_file(suite: Suite, file: str) -> list[Outcome]:
     """Each listed test runs alone. If it waits for something that never comes, Node.js cancels all later tests."""
     listed = [re.escape(test.partition("::")[2]) for test in suite.listed if test.startswith(f"{file}::")]
-    # Newer versions run a test also if the pattern matches its parent.
-    others = f"^(?!({'|'.join(['<root>', *listed])})$)."
-    patterns = [others, *(f"^{name}$" for name in listed)]
-    return [outcome for pattern in patterns for outcome in run_matching(suite, file, pattern)]
+    others = [f"--test-skip-pattern=^{name}$" for name in listed]
+    runs = [others, *([f"--test-name-pattern=^{name}$"] for name in listed)]
+    return [outcome for filters in runs for outcome in run_matching(suite, file, filters)]
 
 
 def run(suite: Suite) -> list[Outcome]:

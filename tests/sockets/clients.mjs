@@ -99,7 +99,7 @@ async function write(type, fields, call) {
  * @param {string} room
  */
 async function publish(kv, { name, timeout }, room) {
-  for (let number = 0; isWriting; ) {
+  for (let number = 0; isWriting;) {
     const burst = Array.from({ length: 1 + randomBelow(MOST_IN_BURST) }, () => {
       const value = `${name} ${++number} in ${room}`;
       return write("publish", { user: name, room, number, value }, kv.topic(room).publish(value, { timeout }));

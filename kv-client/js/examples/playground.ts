@@ -4,10 +4,6 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import process from "node:process";
 import { createInterface } from "node:readline";
-import type { ConnectOptions } from "kv-client";
-
-/** The global WebSocket class, or the one from `ws` on Node.js 20, which has no built-in class. */
-export const WebSocket: ConnectOptions["WebSocket"] = globalThis.WebSocket ?? (await import("ws")).WebSocket;
 
 export interface Playground {
   /** The URL of the cluster's nodes. */

@@ -2,10 +2,10 @@
 
 import assert from "node:assert/strict";
 import { connect } from "kv-client";
-import { startPlayground, WebSocket } from "./playground.js";
+import { startPlayground } from "./playground.js";
 
 const playground = await startPlayground();
-const kv = connect(playground.sockets, { ticket: playground.ticket, WebSocket });
+const kv = connect(playground.sockets, { ticket: playground.ticket });
 const room = kv.topic("room.7");
 await room.create();
 await room.publish("hello");

@@ -10,7 +10,7 @@ import { tmpdir } from "node:os";
 import { after, test } from "node:test";
 import { chromium } from "playwright-core";
 import { chatBackend } from "../build/examples/chat/backend.js";
-import { startPlayground, WebSocket } from "../build/examples/playground.js";
+import { startPlayground } from "../build/examples/playground.js";
 import { startSocketServer } from "../build/tests/servers.js";
 import { connect } from "../dist/index.js";
 
@@ -51,7 +51,7 @@ function startNginx(host, backendHost, servers) {
 }
 
 const playground = await startPlayground("--log-level", "error");
-const kv = connect(playground.sockets, { ticket: playground.ticket, WebSocket, timeout: 60_000 });
+const kv = connect(playground.sockets, { ticket: playground.ticket, timeout: 60_000 });
 const backend = await listen(await chatBackend(kv, "/kv"));
 const front = await listen();
 const origin = `https://${front.host}`;

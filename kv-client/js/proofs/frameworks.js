@@ -7,14 +7,14 @@ import { createServer } from "node:http";
 import { after, test } from "node:test";
 import { build } from "esbuild";
 import { chromium } from "playwright-core";
-import { startPlayground, WebSocket } from "../build/examples/playground.js";
+import { startPlayground } from "../build/examples/playground.js";
 import { connect } from "../dist/index.js";
 
 const site = createServer((_, response) => response.setHeader("content-type", "text/html").end("<main></main>"));
 await once(site.listen(0, "127.0.0.1"), "listening");
 const origin = `http://127.0.0.1:${site.address().port}`;
 const playground = await startPlayground("--shards", "2", "--log-level", "error", "--origins", origin);
-const backend = connect(playground.sockets, { ticket: playground.ticket, WebSocket, timeout: 60_000 });
+const backend = connect(playground.sockets, { ticket: playground.ticket, timeout: 60_000 });
 const room = backend.topic("room");
 await room.create();
 await room.publish("one");

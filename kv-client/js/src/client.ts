@@ -74,7 +74,7 @@ const CONNECT = record(
 export function connect(urls: string | URL | readonly (string | URL)[], options: ConnectOptions): Client {
   CONNECT(options, "the options");
   const socketClass = options.WebSocket ?? globalThis.WebSocket;
-  check(socketClass, "the option WebSocket", 'given on this runtime: import WebSocket from "ws"');
+  check(socketClass, "the option WebSocket", "given on this runtime, or use Node.js 26 or newer");
 
   const addresses = [urls].flat().map(socketUrl);
   check(addresses.length > 0, "the addresses", "one or more");

@@ -26,7 +26,7 @@ export interface ConnectOptions {
   onStatus?: (status: Status) => void;
   /** Receives a log line for each connection or stream failure. Defaults to `console.warn`. */
   logger?: (line: string) => void;
-  /** The WebSocket class to use instead of the global one. On Node.js 20, pass the class from the `ws` package. */
+  /** The WebSocket class to use instead of the global one, such as the class from the `ws` package. */
   WebSocket?: new (
     url: string,
     protocol: string,

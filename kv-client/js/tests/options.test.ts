@@ -3,12 +3,12 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { type Consistency, connect, type Rights } from "kv-client";
-import { startPlayground, WebSocket } from "../examples/playground.js";
+import { startPlayground } from "../examples/playground.js";
 import { read } from "./script.js";
 import "./servers.js";
 
 const playground = await startPlayground("--shards", "2", "--log-level", "error");
-const kv = connect(playground.sockets, { ticket: playground.ticket, WebSocket, timeout: 60_000 });
+const kv = connect(playground.sockets, { ticket: playground.ticket, timeout: 60_000 });
 after(async () => {
   kv.close();
   await playground.stop();
@@ -97,7 +97,7 @@ test("a subscription starts by age or by count, and a publish can be delayed", a
 test("a refreshed ticket grants its new rights", async (context) => {
   let rights: Rights = { user: "ada", readKeys: ["profile/7"] };
   const ticket = () => kv.createTicket(rights, { ttl: "1h" });
-  const ada = connect(playground.sockets, { ticket, WebSocket, timeout: 60_000 });
+  const ada = connect(playground.sockets, { ticket, timeout: 60_000 });
   context.after(() => ada.close());
   await assert.rejects(ada.put("profile/7", "Ada"), { kind: "Denied" });
 

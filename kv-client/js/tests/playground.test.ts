@@ -8,7 +8,7 @@ import { after, test } from "node:test";
 import { type Client, connect, type ScanOptions } from "kv-client";
 import { WebSocket as RawSocket } from "ws";
 import { chatBackend } from "../examples/chat/backend.js";
-import { startPlayground, WebSocket } from "../examples/playground.js";
+import { startPlayground } from "../examples/playground.js";
 import { later, read } from "./script.js";
 import { startSocketServer } from "./servers.js";
 
@@ -19,7 +19,7 @@ after(async () => {
 });
 
 function client(ticket = playground.ticket, urls = [new URL(playground.sockets)]): Client {
-  const kv = connect(urls, { ticket, WebSocket, timeout: 60_000, logger() {} });
+  const kv = connect(urls, { ticket, timeout: 60_000, logger() {} });
   cleanups.push(() => kv.close());
   return kv;
 }
@@ -191,7 +191,6 @@ test("a backlog of large messages arrives without a reconnect", async () => {
   const states: string[] = [];
   const reader = connect(playground.sockets, {
     ticket: issued,
-    WebSocket,
     onStatus: ({ state }) => states.push(state),
   });
   cleanups.push(() => reader.close());
@@ -226,6 +225,14 @@ test("a ticket names single keys", async () => {
   await holder.put("p/7", "mine");
   assert.equal((await holder.get("p/7"))?.value, "mine");
   await assert.rejects(holder.put("p/71", "mine"), { kind: "Denied" });
+});
+
+test("the class from the package `ws` works as the option WebSocket", async () => {
+  const viaWs = connect(playground.sockets, { ticket: playground.ticket, WebSocket: RawSocket, timeout: 60_000 });
+  cleanups.push(() => viaWs.close());
+
+  await viaWs.put("via-ws", "stored");
+  assert.equal((await viaWs.get("via-ws"))?.value, "stored");
 });
 
 test("apps and extensions connect from their listed origins", async () => {

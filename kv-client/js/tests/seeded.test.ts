@@ -10,7 +10,7 @@ import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
 import { type CallOptions, type Client, connect, KvError } from "kv-client";
-import { startPlayground, WebSocket } from "../examples/playground.js";
+import { startPlayground } from "../examples/playground.js";
 import { faultyLink } from "./faulty-link.js";
 import { addend, type Change, judge, MOST_WRITES, putValue, type Write } from "./judge.js";
 import { startSocketServer } from "./servers.js";
@@ -26,7 +26,7 @@ const HASTY_MS = 4_000;
 const playground = await startPlayground("--shards", "2", "--log-level", "error");
 // Pages exceed this rate, so that the server refuses some writes among others.
 const server = await startSocketServer(playground, "--user-calls-per-second", "8");
-const observer = connect(playground.sockets, { ticket: playground.ticket, WebSocket, timeout: PATIENT_MS });
+const observer = connect(playground.sockets, { ticket: playground.ticket, timeout: PATIENT_MS });
 after(async () => {
   observer.close();
   await server.stop();

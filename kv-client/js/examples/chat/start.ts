@@ -5,7 +5,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { createInterface } from "node:readline";
 import { connect } from "kv-client";
-import { startPlayground, WebSocket } from "../playground.js";
+import { startPlayground } from "../playground.js";
 import { chatBackend } from "./backend.js";
 
 const server = createServer().listen(Number(process.env.PORT ?? 3000), "127.0.0.1");
@@ -16,7 +16,7 @@ await once(server, "listening").catch((error) => {
 const { port } = server.address() as AddressInfo;
 
 const starting = startPlayground("--origins", `http://localhost:${port},http://127.0.0.1:${port}`);
-const backend = starting.then(({ sockets, ticket }) => chatBackend(connect(sockets, { ticket, WebSocket }), sockets));
+const backend = starting.then(({ sockets, ticket }) => chatBackend(connect(sockets, { ticket }), sockets));
 server.on("request", async (request, response) => (await backend)(request, response));
 await backend;
 
