@@ -17,17 +17,20 @@ type Failed = Box<dyn std::error::Error + Send + Sync>;
 fn errors_of(source: &str) -> Vec<String> {
     let program = std::env::current_exe().unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let built = program.parent().unwrap();
+    // Cargo puts the files of each build of a crate into `build/PACKAGE/HASH/out`.
+    let list = |directory: &Path| fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let builds = list(program.ancestors().nth(4).unwrap()).flat_map(|package| list(&package));
+    let outputs: Vec<_> = builds.map(|build| build.join("out")).collect();
     let is_library = |name: &str| name.starts_with("libkv_client-") && name.ends_with(".rlib");
-    let files = fs::read_dir(built).unwrap().map(Result::unwrap);
-    // The directory also contains builds with other features. The newest library is the one built from the current
-    // sources.
-    let libraries = files.filter(|file| is_library(&file.file_name().to_string_lossy()));
-    let library = libraries.max_by_key(|file| file.metadata().unwrap().modified().unwrap()).unwrap().path();
+    // There are also builds with other features. The newest library is the one built from the current sources.
+    let files = outputs.iter().flat_map(|output| list(output));
+    let libraries = files.filter(|file| is_library(&file.file_name().unwrap().to_string_lossy()));
+    let library = libraries.max_by_key(|file| file.metadata().unwrap().modified().unwrap()).unwrap();
     fs::write(directory.path().join("typed.rs"), source).unwrap();
     let compiled = Command::new(Path::new(env!("CARGO")).with_file_name("rustc"))
         .args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "typed.rs"])
-        .args([format!("--extern=kv_client={}", library.display()), format!("-Ldependency={}", built.display())])
+        .arg(format!("--extern=kv_client={}", library.display()))
+        .args(outputs.iter().map(|output| format!("-Ldependency={}", output.display())))
         .current_dir(&directory)
         .output();
     String::from_utf8(compiled.unwrap().stderr).unwrap().split("error[").skip(1).map(str::to_owned).collect()
