@@ -67,7 +67,7 @@ impl Requests {
         }
 
         assert_eq!(proposed.waiting.len(), outcomes.len(), "index and term identify the entry that was proposed");
-        if let [Command::BeginGeneration(_)] = commands[..] {
+        if let [Command::BeginGeneration(_), ..] = commands[..] {
             self.proposals.record_generation_applied();
         }
         let token = Token { shard: self.shard, term, index };

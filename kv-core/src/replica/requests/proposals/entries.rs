@@ -104,9 +104,15 @@ impl Proposals {
         }
         let generation = Generation::draw(xxh3_64(&cx.unique.next_number().to_le_bytes()));
 
+        let mut group = vec![QueuedCommand::internal(Command::BeginGeneration(generation))];
+        // A generation alone raises a new shard to level 3. Until its next raise, it would follow that level's rules.
+        if machine.state().is_some_and(|state| state.arc().is_some() && state.level() < level) {
+            group.push(QueuedCommand::internal(Command::RaiseLevel(level)));
+        }
+
         // `propose_group` doesn't report a rejection, so check whether the log grew to see if raft accepted the entry.
         let last = consensus.last_index();
-        self.propose_group(vec![QueuedCommand::internal(Command::BeginGeneration(generation))], consensus, machine, cx);
+        self.propose_group(group, consensus, machine, cx);
         if consensus.last_index() > last {
             self.generation = proposed;
         }
