@@ -31,6 +31,8 @@ use std::ffi::OsString;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::{Keys, console::check_paths, text::arguments_have_controls};
+// This crate has no code. It only gives the dependencies the features that all of kv's builds share.
+use kv_features as _;
 
 use args::{Args, Command};
 use commands::{

@@ -28,6 +28,8 @@ use kv_client::{
     console::check_paths,
     text::{arguments_have_controls, shown_lines},
 };
+// This crate has no code. It only gives the dependencies the features that all of kv's builds share.
+use kv_features as _;
 use kv_server::{Failure, Trouble};
 
 use crate::cli::{Cli, Command};
