@@ -41,7 +41,7 @@ use super::{
         failure::Failure,
         files::Search,
         lock::StoreLock,
-        manifest::{Backup, Hex, Manifest, Shard, format_at},
+        manifest::{Backup, FORMAT_NEWEST, Hex, Manifest, Shard},
         predecessor::Predecessor,
         prune::PruneOptions,
         retention::Retention,
@@ -295,13 +295,12 @@ impl BackupRun<'_> {
             predecessor.check_successor(self.nodes.cluster_id(), revisions.max().unwrap_or(0))?;
 
             let sources = self.choose(id, parts).await;
-            let format = format_at(self.nodes.with_map(|map| Some(map.map().members.level))?);
             let copied_before = lock(&self.state).copied.len();
 
             let error = match self.copy_shards(id, &sources).await {
                 Ok(()) => match self
                     .store
-                    .write_manifest(self.manifest(format, &span, &sources), predecessor, self.search, store_lock)
+                    .write_manifest(self.manifest(&span, &sources), predecessor, self.search, store_lock)
                     .await?
                 {
                     Some(backup) => return Ok(backup),
@@ -488,7 +487,7 @@ impl BackupRun<'_> {
         }
     }
 
-    fn manifest(&self, format: u32, span: &Range<SystemTime>, sources: &[Source]) -> Manifest {
+    fn manifest(&self, span: &Range<SystemTime>, sources: &[Source]) -> Manifest {
         let copy_of = |shard, file| self.uploads.copy_of(shard, file).expect("all files of the cut are copied");
         let shards = sources.iter().map(|Source { shard, state, offer, .. }| Shard {
             shard: shard.0,
@@ -502,7 +501,7 @@ impl BackupRun<'_> {
 
         let millis = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         Manifest {
-            format,
+            format: FORMAT_NEWEST,
             cluster: Hex(self.nodes.cluster_id().0),
             millis: millis(span.start),
             // Round up, so that this remains an upper bound.

@@ -1,6 +1,6 @@
 //! Backup manifests: one JSON object per backup. A backup's id is a prefix of its manifest's SHA-256.
 //!
-//! All formats have the same fields, and are read in the same way. The number only keeps older releases from reading
+//! New manifests have format 3. All formats have the same fields, and the number only keeps older releases from reading
 //! files that they would take for corrupt. Readers rely on each file's header for its format.
 //!
 //! Invariant: every future build can read formats 1 to 3. A new field must be optional or come with a new format.
@@ -14,7 +14,6 @@ use std::{
 use futures_util::{Stream, StreamExt, stream};
 use kv_core::{
     backup::{BackupShard, MANIFEST_FILES_MAX, cover_the_ring},
-    level::Level,
     shard_map,
     types::{ClusterId, Digest, LogTime, Position},
 };
@@ -34,18 +33,13 @@ use super::{
 use crate::backup::error::{Error, Result};
 
 const FORMAT_FIRST: u32 = 1;
-const FORMAT_NEWEST: u32 = 3;
+pub(crate) const FORMAT_NEWEST: u32 = 3;
 /// Maximum size of a manifest in bytes. Larger manifests are treated as corrupt. A manifest for 16,384 shards with 64
 /// files each fits within this limit.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
 /// Maximum number of manifests read concurrently. Fewer are read if their total size could exceed [`READ_BYTES_MAX`].
 const CONCURRENT_READS_MAX: u64 = 16;
 const READ_BYTES_MAX: u64 = 16 * 1024 * 1024;
-
-/// Returns the manifest format for a backup of a cluster at `level`. Shared read locks add a kind of record to the files.
-pub(crate) fn format_at(level: Level) -> u32 {
-    if level >= Level::SHARED_LOCKS { FORMAT_NEWEST } else { 2 }
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {

@@ -85,14 +85,14 @@ fn a_cluster_held_at_level_3_gets_files_of_format_1_also_if_the_level_rises_behi
     let s3 = S3::start();
     let cluster = held_at_level_3(&s3);
     cluster.ok(&format!("backup {URL}"));
-    assert_eq!(formats(&s3), (2, 1));
+    assert_eq!(formats(&s3), (3, 1));
 
     let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT files/", 0);
     cluster.ok("upgrade finish");
     until(|| has_level(&cluster, Level::NEWEST));
     s3.heal();
     assert_exits_with(backup, 0, "");
-    assert_eq!(formats(&s3), (2, 1));
+    assert_eq!(formats(&s3), (3, 1));
 }
 
 #[test]
