@@ -12,6 +12,7 @@ use crate::{
         shard_map::{DroppedChild, Split},
         types::ShardId,
     },
+    points::{self, Point},
     state::record::{
         Footer,
         codec::{decode_footer, encode_footer},
@@ -34,22 +35,23 @@ fn split_and_drop(child: DroppedChild) -> [Command; 2] {
     [Command::Split(Box::new(split)), Command::Drop(Box::new(child))]
 }
 
-/// Creates a parent shard in which key 0 has a value and key 1 is locked, both flushed to the key index.
-fn parent() -> Replica {
-    let mut replica = Replica::new(Some(WHOLE));
+/// Returns the command by which the transaction with this sequence number locks key 1 for reading.
+fn read_lock(sequence: u64) -> Command {
     let owner = TransactionId {
         primary: Position(1),
         session: SessionId(1),
-        sequence: Sequence(1),
+        sequence: Sequence(sequence),
         user: UserId::NOBODY,
         digest: 2,
     };
     let part = Transaction { reads: vec![key(1)], ..Transaction::default() };
-    let lock = Step::Prepare(Prepare { owner, part, read_bytes_max: 0, yields_to_writers: false });
-    replica.apply(
-        Term(1),
-        &[Command::RaiseLevel(Level::DROPPED_CHILDREN), Command::Write(put(0, b"v")), Command::Step(Box::new(lock))],
-    );
+    Command::Step(Box::new(Step::Prepare(Prepare { owner, part, read_bytes_max: 0, yields_to_writers: false })))
+}
+
+/// Creates a parent shard in which key 0 has a value and key 1 is locked, both flushed to the key index.
+fn parent() -> Replica {
+    let mut replica = Replica::new(Some(WHOLE));
+    replica.apply(Term(1), &[Command::RaiseLevel(Level::DROPPED_CHILDREN), Command::Write(put(0, b"v")), read_lock(1)]);
     replica.freeze();
     replica.insert();
     replica
@@ -65,6 +67,31 @@ fn dropped_locks_leave_memory_and_no_load_brings_them_back() {
     replica.insert();
     replica.reload();
     assert_eq!(replica.state.lock_of(&key(1)), None);
+}
+
+#[test]
+fn a_split_moves_the_lock_of_every_reader_to_the_child() {
+    let mut replica = parent();
+    replica.apply(Term(1), &[Command::RaiseLevel(Level::SHARED_LOCKS), read_lock(2), read_lock(3)]);
+    let held: Vec<_> = replica.state.locks().cloned().collect();
+    assert_eq!(held.len(), 3);
+
+    let [split, drop] = split_and_drop(CHILD);
+    replica.apply(Term(1), &[split]);
+    assert!(points::take().of(Point::SplitMovedSharedLock) > 0);
+    let mut moved = Locks::default();
+    for (key, record) in held.iter().map(|lock| lock.record()) {
+        let own_key = replica.state.header.offshoots[0].own_key(&key).expect("the child gets the record");
+        moved.restore(&Bytes::copy_from_slice(&own_key), record).unwrap();
+    }
+    assert!(moved.iter().eq(&held));
+
+    replica.apply(Term(1), &[drop]);
+    assert_eq!(replica.state.locks().count(), 0);
+    replica.freeze();
+    replica.insert();
+    replica.reload();
+    assert_eq!(replica.state.locks().count(), 0);
 }
 
 #[test]
