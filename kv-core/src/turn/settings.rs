@@ -48,6 +48,10 @@ pub struct Settings {
     /// for lagging followers as long as the whole log fits in this size. Entries after the last confirmed checkpoint
     /// are always retained.
     pub kept_bytes_max: usize,
+    /// Number of bytes by which a busy shard's memtable, and its Raft log since the last checkpoint, may exceed
+    /// `active_bytes_max` and `kept_bytes_max`. The node-wide limits still apply, so a shard can only use this memory
+    /// while the others don't need it.
+    pub spare_bytes_max: usize,
     /// Maximum total size in bytes of the log entries that all of the node's shards retain in memory.
     pub kept_node_bytes_max: usize,
     /// Soft limit on the bytes of log entries that one event loop turn applies across all shards. Above it, each shard
@@ -118,13 +122,23 @@ const SHRUNK_BYTES_MIN: usize = 2 * 1024 * 1024;
 /// The default value of both [`Settings::active_bytes_max`] and [`Settings::kept_bytes_max`].
 const SHARD_BYTES_DEFAULT: usize = 16 * 1024 * 1024;
 
+/// With a small memory budget, one shard's memtable and log may each use the node's limit divided by this number. A
+/// shard needs about twice that while it writes a checkpoint.
+const BUSY_SHARD_DIVISOR: usize = 3;
+
 impl Settings {
+    /// Returns the soft limit on the size of a shard's active memtable, in bytes.
+    pub(crate) fn memtable_bytes_max(&self) -> usize {
+        self.active_bytes_max.saturating_add(self.spare_bytes_max)
+    }
+
     /// Returns the soft limit on how much a shard's Raft log may grow between checkpoints, in bytes. Above it, a
     /// replica waits only a few ticks for a checkpoint mark, the log entry at which all replicas take the same
     /// checkpoint. The limit is higher if the memtable limit exceeds its default, since a larger memtable takes more
     /// log entries to fill.
     pub(crate) fn checkpoint_log_bytes_max(&self) -> usize {
-        self.kept_bytes_max.saturating_add(self.active_bytes_max.saturating_sub(SHARD_BYTES_DEFAULT))
+        let growth = self.active_bytes_max.saturating_sub(SHARD_BYTES_DEFAULT);
+        self.kept_bytes_max.saturating_add(growth).saturating_add(self.spare_bytes_max)
     }
 
     /// Returns the maximum total size in bytes of the sessions of all shards on a node. This is 256 MiB, or 16 times
@@ -171,17 +185,33 @@ impl Settings {
     /// Scales the settings down for a node with less memory, reducing each memory limit to `thousandths / 1000` of its
     /// default. Limits that were already set to a non-default value are left unchanged. So are the session limits,
     /// which must be identical on all replicas of a shard.
+    ///
+    /// The reduced limits of a shard assume that all shards are equally busy, so a shard gets `spare_bytes_max` on top.
     #[must_use]
     pub fn shrunk_to(self, thousandths: usize) -> Self {
         let usual = Self::default();
         let shrunk = |set: usize, usual: usize| {
             if set == usual { shrunk_bytes(usual, thousandths).max(SHRUNK_BYTES_MIN) } else { set }
         };
+        let active_bytes_max = shrunk(self.active_bytes_max, usual.active_bytes_max);
+        let tables_bytes_max = shrunk(self.tables_bytes_max, usual.tables_bytes_max);
+        let kept_node_bytes_max = shrunk(self.kept_node_bytes_max, usual.kept_node_bytes_max);
+
+        let busy_shard_bytes = SHARD_BYTES_DEFAULT.min(tables_bytes_max.min(kept_node_bytes_max) / BUSY_SHARD_DIVISOR);
+        let has_default_shard_limits = self.active_bytes_max == usual.active_bytes_max
+            && self.kept_bytes_max == usual.kept_bytes_max
+            && self.spare_bytes_max == usual.spare_bytes_max;
+        let spare_bytes_max = if has_default_shard_limits {
+            busy_shard_bytes.saturating_sub(active_bytes_max)
+        } else {
+            self.spare_bytes_max
+        };
         Self {
-            active_bytes_max: shrunk(self.active_bytes_max, usual.active_bytes_max),
-            tables_bytes_max: shrunk(self.tables_bytes_max, usual.tables_bytes_max),
+            active_bytes_max,
+            tables_bytes_max,
             kept_bytes_max: shrunk(self.kept_bytes_max, usual.kept_bytes_max),
-            kept_node_bytes_max: shrunk(self.kept_node_bytes_max, usual.kept_node_bytes_max),
+            spare_bytes_max,
+            kept_node_bytes_max,
             answer_bytes_max: shrunk(self.answer_bytes_max, usual.answer_bytes_max),
             uncommitted_bytes_max: shrunk(self.uncommitted_bytes_max, usual.uncommitted_bytes_max),
             watch_history_bytes: shrunk(self.watch_history_bytes, usual.watch_history_bytes),
@@ -213,6 +243,7 @@ impl Default for Settings {
             active_bytes_max: SHARD_BYTES_DEFAULT,
             tables_bytes_max: 256 * MIB,
             kept_bytes_max: SHARD_BYTES_DEFAULT,
+            spare_bytes_max: 0,
             kept_node_bytes_max: 256 * MIB,
 
             apply_bytes_max: 4 * MIB,
@@ -258,5 +289,16 @@ mod tests {
         assert_eq!((half.session_bounds, half.log_bytes_max), (usual.session_bounds, usual.log_bytes_max));
         let none = usual.shrunk_to(0);
         assert_eq!((none.uncommitted_bytes_max, none.tables_bytes_max), (SHRUNK_BYTES_MIN, SHRUNK_BYTES_MIN));
+    }
+
+    #[test]
+    fn a_busy_shard_may_use_a_third_of_a_small_node() {
+        let small = Settings::default().shrunk_to(100);
+        assert_eq!(small.memtable_bytes_max(), small.tables_bytes_max / 3);
+        assert_eq!(small.checkpoint_log_bytes_max(), small.kept_node_bytes_max / 3);
+        assert_eq!(Settings::default().shrunk_to(500).memtable_bytes_max(), SHARD_BYTES_DEFAULT);
+
+        let set = Settings { kept_bytes_max: 4_000, ..Settings::default() };
+        assert_eq!(set.shrunk_to(100).checkpoint_log_bytes_max(), 4_000);
     }
 }

@@ -156,7 +156,7 @@ impl CheckpointState {
 
     /// Returns whether the active memtable, or the log applied since the last checkpoint, has reached its size limit.
     fn is_full(&self, state: &ShardState, settings: &Settings) -> bool {
-        state.active_bytes() >= settings.active_bytes_max || self.log_bytes >= settings.checkpoint_log_bytes_max()
+        state.active_bytes() >= settings.memtable_bytes_max() || self.log_bytes >= settings.checkpoint_log_bytes_max()
     }
 
     /// Returns whether no checkpoint is due or waiting to be retried, so that a tick would only advance counters.
@@ -212,10 +212,10 @@ impl Machine {
 
         // A checkpoint becomes due well before the limits are reached, so that its mark has time to commit.
         let share = |bytes_max: usize| due_bytes(bytes_max, settings.checkpoint_percent, self.shard);
-        let has_grown = active >= share(settings.active_bytes_max)
+        let has_grown = active >= share(settings.memtable_bytes_max())
             || cx.pressure.needs_checkpoint_of(active)
             || log_bytes >= share(settings.checkpoint_log_bytes_max())
-            || self.checkpointing.ticks >= settings.checkpoint_ticks;
+            || self.checkpointing.ticks >= due_ticks(settings.checkpoint_ticks, active, self.shard);
         let is_changed = state.is_changed();
         // Other replicas may need a newer checkpoint even if the state hasn't changed.
         let is_due = (has_grown && is_changed) || self.checkpointing.is_wanted || self.marks.blocks_writes(consensus);
@@ -503,7 +503,11 @@ impl Machine {
         let kept = cx.settings.checkpoint_log_bytes_max();
         match self.state() {
             Some(_) => self.checkpointing.log_bytes >= LOG_FULL_FACTOR * kept,
-            None => consensus.log().bytes_up_to(consensus.applicable_index()) >= STATELESS_LOG_FULL_FACTOR * kept,
+            // All of a node's replicas can be without a state at once, so there is no spare memory for them.
+            None => {
+                let bytes_max = STATELESS_LOG_FULL_FACTOR * (kept - cx.settings.spare_bytes_max);
+                consensus.log().bytes_up_to(consensus.applicable_index()) >= bytes_max
+            }
         }
     }
 }
@@ -519,10 +523,22 @@ fn due_bytes(bytes_max: usize, percent: usize, shard: ShardId) -> usize {
     if bytes < STAGGERED_BYTES_MIN {
         return bytes;
     }
+    (bytes / 100 * stagger_percent(shard)).min(bytes_max)
+}
 
-    // Stepping by the golden ratio spreads any range of consecutive shards evenly.
-    let own_percent = 80 + (shard.0 % 41) as usize * 25 % 41;
-    (bytes / 100 * own_percent).min(bytes_max)
+/// Returns the number of ticks after which a checkpoint of `shard` becomes due, if its memtable has `active_bytes`.
+/// Large checkpoints are due up to a third earlier than `ticks_max`, for the same reason as in [`due_bytes`].
+fn due_ticks(ticks_max: u64, active_bytes: usize, shard: ShardId) -> u64 {
+    if active_bytes < STAGGERED_BYTES_MIN {
+        return ticks_max;
+    }
+    ticks_max.saturating_mul(stagger_percent(shard) as u64) / 120
+}
+
+/// Returns a number from 80 to 120 for each shard. Stepping by the golden ratio spreads any range of consecutive shards
+/// evenly.
+fn stagger_percent(shard: ShardId) -> usize {
+    80 + (shard.0 % 41) as usize * 25 % 41
 }
 
 /// Returns the log boundary (index, term and configuration) for this replica's checkpoint at `index`, or `None` if the
@@ -549,5 +565,15 @@ mod tests {
         assert!(due.is_sorted_by(|smaller, larger| smaller + 200_000 <= *larger), "{due:?}");
         assert!(due.iter().all(|bytes| (8_000_000..=12_000_000).contains(bytes)), "{due:?}");
         assert!((1..=12).all(|shard| due_bytes(20_000_000, 100, ShardId(shard)) <= 20_000_000));
+    }
+
+    #[test]
+    fn large_checkpoints_of_twelve_shards_are_due_at_different_times_within_the_bound() {
+        let mut due: Vec<_> = (1..=12).map(|shard| due_ticks(1_200, STAGGERED_BYTES_MIN, ShardId(shard))).collect();
+        due.sort_unstable();
+
+        assert!(due.is_sorted_by(|earlier, later| earlier + 20 <= *later), "{due:?}");
+        assert!(due.iter().all(|ticks| (800..=1_200).contains(ticks)), "{due:?}");
+        assert_eq!(due_ticks(1_200, STAGGERED_BYTES_MIN - 1, ShardId(1)), 1_200);
     }
 }
