@@ -55,7 +55,7 @@ pub use self::{
         CheckpointVerification, confirm, is_confirmed, names_of, remove_corrupt, stored_replicas, verify_checkpoints,
         write_empty_checkpoint,
     },
-    worker::Worker,
+    worker::{Priority, Worker},
 };
 pub use crate::checkpoint::step::{STEP_BYTES_MAX, STEP_RECORDS_MAX, StepReport};
 pub use crate::checkpoint::{

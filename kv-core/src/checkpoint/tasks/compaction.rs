@@ -119,12 +119,6 @@ impl CompactionTask {
         }
     }
 
-    /// Returns whether the compaction's input files span the point at which the replica dropped the records that a
-    /// shard split moved to a child shard.
-    pub(crate) fn follows_a_drop(&self) -> bool {
-        self.inputs[0].dropped_children < self.inputs[self.inputs.len() - 1].dropped_children
-    }
-
     /// Returns whether the compaction eliminates `checkpoint`, so that no file will represent that checkpoint
     /// afterwards.
     pub(crate) fn removes(&self, checkpoint: LogIndex) -> bool {

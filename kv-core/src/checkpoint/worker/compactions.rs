@@ -177,15 +177,11 @@ impl CompactionLane {
         self.minor.has_work() || self.long.has_work() || self.next_verification().is_some()
     }
 
-    /// Returns whether compactions may be throttled. This is true if there is no work, or if the only work is a
-    /// compaction that discards records which a shard split moved to another shard.
-    pub(super) fn can_be_throttled(&self) -> bool {
-        let is_deferrable =
-            |long: &RunningTask| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
-        !self.minor.has_work()
-            && self.long.queued.is_empty()
-            && self.next_verification().is_none()
-            && self.long.running.as_ref().is_none_or(is_deferrable)
+    /// Returns whether a compaction is overdue, or has to free a full disk.
+    pub(super) fn is_urgent(&self, cx: &WorkerContext) -> bool {
+        let queued = self.minor.queued.iter().chain(&self.long.queued).map(|(_, replica)| *replica);
+        let running = self.minor.running.iter().chain(&self.long.running).map(|running| running.replica);
+        (self.is_disk_full && self.has_work()) || self.urgency(cx, queued.chain(running)) > 0
     }
 
     /// Records the free disk space, as reported with each scrub job.

@@ -2,8 +2,12 @@
 //!
 //! Five lanes (work queues) are served round-robin: reading chunks for peers, staging files from peers, loading and
 //! writing checkpoints, compactions and verifications, and splits. Within a lane, the jobs of a replica run in
-//! submission order. A long compaction thus delays neither checkpoints nor streams. A scrub step runs when there is
-//! nothing else to do, or after waiting for [`SCRUB_WAITS_STEPS_MAX`] other steps.
+//! submission order.
+//!
+//! Nothing waits for *background work*: verifications, compactions that aren't overdue, and the first copies and the
+//! sums of a split. While a checkpoint or the last copy of a split is pending, a lane with such work only gets a step in one of every
+//! [`BACKGROUND_ROUNDS`] rounds. A scrub step runs when there is nothing else to do, or after waiting for
+//! [`SCRUB_WAITS_STEPS_MAX`] other steps.
 //!
 //! A step processes a few hundred records or fsyncs one file, and the simulator can inject a crash between any two
 //! steps. The only unbounded work is a scan over a tree, which may skip any number of deleted keys.
@@ -50,6 +54,8 @@ pub struct Worker {
     splits: SplitLane,
     /// The index of the work queue (lane) that the round-robin scheduler serves next.
     turn: usize,
+    /// Number of completed rounds over all lanes, modulo [`BACKGROUND_ROUNDS`].
+    round: usize,
     /// The pending scrub (background corruption check): the shard and replica to check, and the number of reads left to
     /// perform.
     scrub: Option<(ShardId, ReplicaId, u64)>,
@@ -64,7 +70,20 @@ pub struct Worker {
     is_stopped: bool,
 }
 
+/// The priority of the checkpoint worker's pending work, which tells the thread whether it may pause between steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// A client or a peer is waiting for the work, or a compaction is overdue.
+    Urgent,
+    /// A checkpoint, which has to finish before the next memtable fills up.
+    Checkpoint,
+    /// Work that nothing waits for.
+    Background,
+}
+
 const LANES: usize = 5;
+/// While a checkpoint or the last copy of a split is pending, background work gets one step per this many rounds.
+const BACKGROUND_ROUNDS: usize = 4;
 /// Maximum number of worker steps spent on other jobs before a pending scrub gets to run.
 const SCRUB_WAITS_STEPS_MAX: u32 = 64;
 
@@ -80,6 +99,7 @@ impl Worker {
             compactions: CompactionLane::new(),
             splits: SplitLane::default(),
             turn: 0,
+            round: 0,
             scrub: None,
             scrub_waited: 0,
             compaction_headroom_bytes: None,
@@ -200,7 +220,7 @@ impl Worker {
         if !self.is_stopped {
             // Run the scrub first if it has waited too long, so that busy lanes can't starve it.
             let mut is_done = self.scrub_waited >= SCRUB_WAITS_STEPS_MAX && self.scrub(&mut step);
-            for _ in 0..LANES {
+            for _ in 0..LANES * BACKGROUND_ROUNDS {
                 if is_done {
                     break;
                 }
@@ -209,6 +229,7 @@ impl Worker {
                 // lanes.
                 let lane = self.turn;
                 self.turn = (self.turn + 1) % LANES;
+                self.round = (self.round + usize::from(self.turn == 0)) % BACKGROUND_ROUNDS;
                 match self.step_lane(lane, &mut step) {
                     Ok(done) => is_done = done,
                     Err(error) => {
@@ -255,16 +276,19 @@ impl Worker {
         Some(CheckpointEvent::FileLost { replica, reason: format!("another program has destroyed {path}") })
     }
 
-    /// Returns whether all remaining work is background work for shard splits. No client is waiting for it, so the
-    /// checkpoint thread may throttle it by pausing between steps.
+    /// Returns the priority of the most urgent pending work.
     #[must_use]
-    pub fn can_be_throttled(&self) -> bool {
-        (self.compactions.has_work() || self.splits.has_work())
-            && self.offer_jobs.is_empty()
-            && !self.stagings.has_work()
-            && !self.states.has_work()
-            && self.compactions.can_be_throttled()
-            && self.splits.can_be_throttled()
+    pub fn priority(&self) -> Priority {
+        let is_urgent = !self.offer_jobs.is_empty()
+            || self.stagings.has_work()
+            || self.states.is_urgent(&self.cx)
+            || self.compactions.is_urgent(&self.cx)
+            || self.splits.is_urgent();
+        match (is_urgent, self.states.has_write()) {
+            (true, _) => Priority::Urgent,
+            (false, true) => Priority::Checkpoint,
+            (false, false) => Priority::Background,
+        }
     }
 
     /// Returns whether a compaction or checkpoint verification is running or queued.
@@ -287,12 +311,15 @@ impl Worker {
 
     /// Runs one step of the work queue with index `lane`. Returns whether that queue had any work.
     fn step_lane(&mut self, lane: usize, step: &mut StepReport) -> Result<bool, DiskError> {
+        let defers_background = self.round > 0 && (self.states.has_write() || self.splits.is_urgent());
         let Self { cx, stagings, states, compactions, splits, .. } = self;
         match lane {
             0 => self.step_offers(step),
             1 => stagings.step(cx, step),
             2 => states.step(cx, OtherLanes { compactions, splits, stagings }, step),
+            3 if defers_background && !compactions.is_urgent(cx) => Ok(false),
             3 => compactions.step(cx, splits, step),
+            _ if defers_background && !splits.is_urgent() => Ok(false),
             _ => splits.step(cx, step),
         }
     }

@@ -137,10 +137,10 @@ impl SplitLane {
         self.task.is_some() || !self.jobs.is_empty() || !self.sums.is_empty()
     }
 
-    /// Returns whether the pending work for shard splits may be throttled, because no client is waiting for it.
-    pub(super) fn can_be_throttled(&self) -> bool {
+    /// Returns whether the lane has work other than sums and the first rounds of an advance copy.
+    pub(super) fn is_urgent(&self) -> bool {
         let is_deferrable = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_be_throttled());
-        self.jobs.is_empty() && self.task.as_ref().is_none_or(is_deferrable)
+        !self.jobs.is_empty() || !self.task.as_ref().is_none_or(is_deferrable)
     }
 
     /// Returns the log index of the newest checkpoint of `replica` that is currently being read for a shard split, if

@@ -55,6 +55,19 @@ impl StateLane {
         self.load.is_some() || self.write.is_some() || !self.jobs.is_empty()
     }
 
+    /// Returns whether a checkpoint write is running or queued.
+    pub(super) fn has_write(&self) -> bool {
+        self.checkpointing_replicas().next().is_some()
+    }
+
+    /// Returns whether anything but a routine checkpoint write is pending. The checkpoints of a shard that is about to
+    /// be split aren't routine, because its requests wait for the last of them.
+    pub(super) fn is_urgent(&self, cx: &WorkerContext) -> bool {
+        self.load.is_some()
+            || self.jobs.iter().any(|job| !matches!(job, CheckpointJob::Write { .. }))
+            || self.checkpointing_replicas().any(|replica| cx.prepared.values().any(|copy| copy.from == replica))
+    }
+
     /// Returns whether a load is running or queued.
     pub(super) fn is_loading(&self) -> bool {
         self.load.is_some() || self.jobs.iter().any(|job| matches!(job, CheckpointJob::Load { .. }))

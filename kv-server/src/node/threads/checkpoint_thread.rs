@@ -13,7 +13,7 @@ use std::{
 };
 
 use kv_core::{
-    checkpoint::{COMPRESSED_BLOCK_BYTES, Worker, job::CheckpointEvent},
+    checkpoint::{COMPRESSED_BLOCK_BYTES, Priority, Worker, job::CheckpointEvent},
     io::Input,
 };
 
@@ -123,17 +123,17 @@ fn run(
         }
 
         // Restart the loop after a pause, so that jobs that arrived in the meantime are submitted before the next step.
-        let can_wait = worker.can_be_throttled();
+        let priority = worker.priority();
         let began = Instant::now();
-        if can_wait && let Some(pause) = throttle.take() {
+        if priority != Priority::Urgent
+            && let Some(pause) = throttle.take()
+        {
             thread::sleep(pause);
             continue;
         }
 
         let events = worker.step().events;
-        if can_wait {
-            throttle.count_step(began, Instant::now(), clock::cpu_of_other_threads);
-        }
+        throttle.count_step(priority, began, Instant::now(), clock::cpu_of_other_threads);
         measure(worker, &events);
 
         for event in events {
