@@ -24,6 +24,8 @@ pub const CPU: &str = "CPU us/op";
 pub const MEAN_CPU: &str = "mean CPU us/op";
 /// Metric name for the CPU time per operation of the client library and the load generator, in microseconds.
 pub const CLIENT_CPU: &str = "client's CPU us/op";
+/// Metric name for the number of cores that the servers and the load generator together kept busy.
+pub const BUSY_CORES: &str = "busy cores";
 /// Metric name for the number of failed operations.
 pub const ERRORS: &str = "ERRORS";
 

@@ -61,12 +61,13 @@ pub const OVERWRITE: Workload = Workload {
     systems: &[Kv, KvUnary, KvBaseline, Kv2Gib, Etcd, Nats, Valkey],
 };
 
-/// Overwrites keys at a fixed rate that every system can sustain on two cores.
+/// Overwrites keys at a fixed rate that every system can sustain on two cores. The window is long enough to contain
+/// checkpoints and compactions, which determine the tail latency.
 pub(crate) const LOW_RATE: Workload = Workload {
     name: "rate-2000",
     label: "2,000 overwrites a second",
     per_second: Some(2_000.0),
-    secs: 2,
+    secs: 30,
     warm_up_rounds: 0,
     systems: &[Kv, KvUnary, KvBaseline, Etcd, Valkey],
     ..OVERWRITE

@@ -97,6 +97,8 @@ def command_line() -> ArgumentParser:
     option("--move-mib", float, 4, "the move rate of `join`, in MiB a second")
     option("--overwrite-share", float, 0.6, "puts for each key in `overwrite`")
     option("--secs", int, 10, "length of a timed load; some take half")
+    option("--rate", int, 4000, "operations per second during a move, split or backup under load")
+    option("--quiet-secs", int, 30, "minimum length of the window before such a change")
     option("--fill-secs", int, 360, "after this time a set goes on with the keys that it has")
     option("--overwrite-secs", int, 150, "after this time `overwrite` stops writing")
     option("--limit-secs", int, 240, "a part fails after this time, beyond those two")

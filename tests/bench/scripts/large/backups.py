@@ -9,7 +9,7 @@ import time
 from collections.abc import Generator
 from pathlib import Path
 
-from changes import at_half_load
+from changes import under_load
 from data_set import DataSet
 from host import evict
 from launcher import ENVIRONMENT, KEY_BYTES, MIB, Failure
@@ -55,7 +55,7 @@ def back_up_and_restore(cluster: DataSet, store: Path) -> Figures:
         yield "pause beside clients, ms", cluster.kv(f"backup {store}")["pause_ms"]
 
     shutil.rmtree(store)
-    yield from at_half_load(cluster, beside_clients())
+    yield from under_load(cluster, beside_clients())
 
     cluster.wipe()
     cluster.start()

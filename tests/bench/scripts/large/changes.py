@@ -7,11 +7,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from data_set import DataSet
-from host import every
-from launcher import KEY_BYTES, MIB, Failure, ms
+from host import busy_percent, cpu_ticks, every
+from launcher import KEY_BYTES, MIB, Failure, Node, ms
 from results import Figures
 
 JOIN_SHARDS = 8
+# The share of the keys that is overwritten before latencies are measured. It leaves a major compaction nearly due.
+AGED_SHARE = 0.2
 
 
 @contextmanager
@@ -82,21 +84,37 @@ def join(cluster: DataSet) -> Figures:
         raise failures[0]
 
 
-def at_half_load(cluster: DataSet, change: Figures) -> Figures:
+def large_bases(node: Node) -> set[Path]:
+    """The base files of a node, except the tiny one of the meta shard. A major compaction adds a new name."""
+    return {path for path, stat in node.bases().items() if stat.st_size > MIB / 8}
+
+
+def under_load(cluster: DataSet, change: Figures) -> Figures:
     """Clients' latency before a change and during it. The change happens when its figures are taken."""
-    secs = cluster.options.secs
     cluster.cache()
-    rate = cluster.bench(f"--out 64 --duration {secs * 500}ms")["operations_per_second"] / 2
-    yield "half load, operations per second", rate
+    cluster.bench(f"--mix put --out 256 --count {max(1, round(cluster.keys * AGED_SHARE))}")
     cluster.settle()
-    load = f"--rate {rate} --out 2048 --connections 2 --warm-up 1s"
-    before = cluster.bench(f"{load} --duration {secs}s")
+    yield "load, operations per second", cluster.options.rate
+
+    # The limit on calls in flight is high, so that waiting puts don't hold back gets.
+    load = f"--rate {cluster.options.rate} --out 16384 --connections 2 --warm-up 1s --duration 1h"
+    node = cluster.nodes[0]
+    with cluster.load(load):
+        bases, began, ticks = large_bases(node), time.monotonic(), cpu_ticks()
+        time.sleep(cluster.options.quiet_secs)
+        node.until(lambda: large_bases(node) - bases, 0.5)
+        yield "window before, s", time.monotonic() - began
+        yield "CPU use before, %", busy_percent(ticks)
+    before = cluster.reports[-1]
+
     failures: list[Failure] = []
-    with cluster.load(f"{load} --duration 1h"), postponed(failures):
+    with cluster.load(load), postponed(failures):
         time.sleep(1.2)
+        ticks = cpu_ticks()
         yield from change
         # Calls that the last step has delayed count too.
         time.sleep(1)
+        yield "CPU use meanwhile, %", busy_percent(ticks)
     during = cluster.reports[-1]
     for operation in ("put", "get"):
         yield f"p99 of {operation}s before, ms", ms(before, operation, "p99")
@@ -113,7 +131,7 @@ def move(cluster: DataSet) -> Figures:
         yield "time, s", node.age()
 
     with cluster.undone():
-        yield from at_half_load(cluster, change())
+        yield from under_load(cluster, change())
 
 
 def split_shard(cluster: DataSet) -> Figures:
@@ -147,4 +165,4 @@ def split(cluster: DataSet) -> Figures:
 
 def busy_split(cluster: DataSet) -> Figures:
     with cluster.undone():
-        yield from at_half_load(cluster, split_shard(cluster))
+        yield from under_load(cluster, split_shard(cluster))

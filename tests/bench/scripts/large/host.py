@@ -1,4 +1,4 @@
-"""The page cache, the disk and the description of this machine."""
+"""The page cache, the disk, the CPUs and the description of this machine."""
 
 import os
 import threading
@@ -47,6 +47,18 @@ def cache(directory: Path) -> None:
         with suppress(FileNotFoundError), path.open("rb", 0) as file:
             while file.read(MIB):
                 pass
+
+
+def cpu_ticks() -> list[int]:
+    """The machine's CPU time by state, as in /proc/stat."""
+    return [int(count) for count in Path("/proc/stat").read_text().split()[1:9]]
+
+
+def busy_percent(earlier: list[int]) -> float:
+    """How busy all CPUs have been since `cpu_ticks` returned these counts."""
+    ticks = [now - then for now, then in zip(cpu_ticks(), earlier, strict=True)]
+    idle, iowait = ticks[3:5]
+    return 100 - 100 * (idle + iowait) / sum(ticks)
 
 
 def machine(directory: Path) -> str:

@@ -10,7 +10,7 @@ use crate::{
     fault::{self, Fault, P99_AFTER, P99_BEFORE},
     kind::Kind,
     results::{
-        BUSY_AFTER, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, FILE_READS, KEYS, LONGEST,
+        BUSY_AFTER, BUSY_CORES, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, FILE_READS, KEYS, LONGEST,
         MAJOR_COMPACTIONS, MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P999, PER_SECOND, READ, Results, SECONDS, SYNCS,
         Series, WRITTEN, number,
     },
@@ -32,7 +32,14 @@ const SPEED: [Column; 4] = [
     ("mean server CPU µs", MEAN_CPU),
     ("client CPU µs", CLIENT_CPU),
 ];
-const LATENCY: [Column; 4] = [("per second", PER_SECOND), ("p50 ms", P50), ("p99 ms", P99), ("longest ms", LONGEST)];
+const LATENCY: [Column; 6] = [
+    ("window s", SECONDS),
+    ("per second", PER_SECOND),
+    ("busy cores", BUSY_CORES),
+    ("p50 ms", P50),
+    ("p99 ms", P99),
+    ("longest ms", LONGEST),
+];
 const BRIEF: [Column; 3] = [("per second", PER_SECOND), ("p99 ms", P99), ("mean CPU µs", MEAN_CPU)];
 const COUNTS: [Column; 4] = [
     ("WAL syncs", SYNCS),
@@ -68,7 +75,7 @@ pub(super) fn render_section(name: &str, results: &Results) -> Result<String, St
         "shared-keys" => contention::shared_keys(results),
         "failover" => failover(results),
 
-        "windows" => table(results, &[OVERWRITE, YCSB_A], &Kind::ALL, &WINDOWS),
+        "windows" => table(results, &[OVERWRITE, HIGH_RATE, YCSB_A], &Kind::ALL, &WINDOWS),
         "counts" => table(results, &[OVERWRITE, LOW_RATE, YCSB_C], &Kind::ALL, &COUNTS),
         "resources" => table(results, &[OVERWRITE], &Kind::ALL, &RESOURCES),
         "losses" => losses(results),

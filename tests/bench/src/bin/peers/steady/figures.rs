@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kv_bench::results::{
-    BUSY_AFTER, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, ERRORS, FILE_READS, KEYS, LONGEST,
+    BUSY_AFTER, BUSY_CORES, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, ERRORS, FILE_READS, KEYS, LONGEST,
     MAJOR_COMPACTIONS, MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P99_TIMELINE, P999, PER_SECOND, RATE_TIMELINE, READ,
     SECONDS, SYNCS, WRITTEN,
 };
@@ -69,6 +69,10 @@ impl Turn {
         self.used.cpu.as_secs_f64() * 1e6 / self.operations as f64
     }
 
+    fn busy_cores(&self) -> f64 {
+        (self.used.cpu + self.client_cpu).as_secs_f64() / self.operations as f64 * self.per_second()
+    }
+
     fn latency_ms(&self, share: f64) -> f64 {
         if self.answered.latency.is_empty() {
             return self.window.as_secs_f64() * 1e3;
@@ -89,6 +93,7 @@ pub(super) fn of(turns: &[Turn], plan: &Plan) -> BTreeMap<&'static str, Vec<f64>
         (PER_SECOND, each(Turn::per_second)),
         (CPU, each(Turn::cpu_micros)),
         (CLIENT_CPU, each(|turn| turn.client_cpu.as_secs_f64() * 1e6 / turn.operations as f64)),
+        (BUSY_CORES, each(Turn::busy_cores)),
         (P50, each(|turn| turn.latency_ms(0.5))),
         (P99, each(|turn| turn.latency_ms(0.99))),
         (P999, each(|turn| turn.latency_ms(0.999))),

@@ -34,8 +34,8 @@ use store::Store;
 
 /// The Zipf exponent of YCSB's key distribution.
 const ZIPF_SKEW: f64 = 0.99;
-/// Maximum time for which kv is measured with unary gRPC calls in each round, in seconds. It needn't be long enough to
-/// include compactions, because the longer runs with kv-client on the same cluster already measure those.
+/// Maximum time for which kv's throughput is measured with unary gRPC calls in each round, in seconds. It needn't be
+/// long enough to include compactions, because the longer runs with kv-client on the same cluster already measure those.
 const SINGLE_CALLS_SECS_MAX: u32 = 2;
 
 /// The state of a steady-state benchmark in progress.
@@ -304,6 +304,7 @@ fn plan(workload: &Workload, keys: &Keys, value_bytes: usize) -> Plan {
 }
 
 fn window_secs(workload: &Workload, kind: Kind, factor: f64) -> u32 {
-    let secs = if kind == Kind::KvUnary { workload.secs.min(SINGLE_CALLS_SECS_MAX) } else { workload.secs };
+    let is_brief = kind == Kind::KvUnary && workload.per_second.is_none();
+    let secs = if is_brief { workload.secs.min(SINGLE_CALLS_SECS_MAX) } else { workload.secs };
     (f64::from(secs) * factor).ceil() as u32
 }
