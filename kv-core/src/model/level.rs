@@ -11,7 +11,7 @@
 //! | 3 | command batches in format 3; generations in state headers; WAL blocks in version 3; writes that keep or remove an expiry deadline, and their locks; read-only `Prepare`s and their rejection; reports of a shard's time; `Drop`, and dropped children in state headers; the cluster policy, including cluster-wide settings; topics, and increments in transactions; hosts with several members; more than 100 members or 4,096 shards |
 //! | 4 | command batches in format 4; WAL blocks in version 4; topic timers, with delays, fair retries, deduplication and ordering; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; operator-chosen leaders; checkpoint files in format 2, with compressed blocks |
 //! | 5 | command batches in format 5; WAL blocks in version 5; retries whose messages stay in their partition; expiry that locks and timers can't block; the messages for cuts, used by snapshots and point-in-time backups |
-//! | 6 | command batches in format 6; WAL blocks in version 6; read locks that several transactions share; increments with bounds, and rejections that name their increment; puts that keep a deadline fail on an absent key |
+//! | 6 | command batches in format 6; WAL blocks in version 6; read locks that several transactions share; increments with bounds, and rejections that name their increment; puts that keep a deadline fail on an absent key; reports of a split's advance copies |
 //!
 //! Invariant: nothing that requires a level is written or sent before the cluster has reached that level. From then on,
 //! a build with a lower level is rejected, since it could not read the entries it would receive.
@@ -125,6 +125,8 @@ impl Level {
     pub const BOUNDED_INCREMENTS: Self = Self(6);
     /// The first feature level at which a put that keeps a key's expiry deadline fails if the key is absent.
     pub const KEPT_DEADLINES_NEED_KEY: Self = Self(6);
+    /// The first feature level at which the nodes of a shard split report how recent their advance copies are.
+    pub const SPLIT_COPY_REPORTS: Self = Self(6);
 
     /// The highest feature level that this build supports.
     pub const NEWEST: Self = Self(6);

@@ -217,6 +217,10 @@ impl Node {
             }
 
             PeerMessage::ClusterTell(fact) => meta::handle_report(from, *fact, replicas, environment.view(), outputs),
+            PeerMessage::SplitCopy { shard, index } => {
+                let (splits, mut scope) = self.lend_to_splits(outputs);
+                splits.handle_copy_report(from, shard, index, &mut scope);
+            }
             PeerMessage::DiskUsage(usage) => {
                 self.planning.handle_usage_report(from, &usage, replicas, &environment.map);
                 // Reply with the cluster settings. This is the only way for a node without a meta shard replica to
@@ -311,6 +315,8 @@ impl Node {
             }
             // Replicas are only created by `CreateReplica` or a split, never because a message for them arrived.
             None if about.is_some_and(is_planned_here) => {}
+            // A split's child may campaign before it is on the map.
+            None if about.is_some_and(|shard| view.members().is_splitting(shard)) => {}
             // A node that is being filled may receive messages for a new replica before that replica appears in its
             // shard map.
             None if view.members().standing(view.node) == Standing::Filling => self.map_sync.fetch_soon(),
@@ -490,8 +496,11 @@ impl Node {
                 return self.snapshot_sender.checkpoint_event(event, replicas, cx);
             }
 
-            CheckpointEvent::Prepared { .. }
-            | CheckpointEvent::SplitCopied { .. }
+            &CheckpointEvent::Prepared { shard, replica } => {
+                let (splits, mut scope) = self.lend_to_splits(outputs);
+                return splits.advance_copy_finished(shard, replica, &mut scope);
+            }
+            CheckpointEvent::SplitCopied { .. }
             | CheckpointEvent::SplitCopyFailed { .. }
             | CheckpointEvent::ChildSummed { .. }
             | CheckpointEvent::Leftovers { .. } => {

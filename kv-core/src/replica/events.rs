@@ -171,6 +171,11 @@ impl Replica {
         self.consensus.campaign_first(steady);
     }
 
+    /// Starts the first election of a shard that a split has just created.
+    pub(crate) fn campaign_after_split(&mut self, cx: &Context<'_>) {
+        self.consensus.campaign_after_split(cx);
+    }
+
     /// Handles the loss of the node that hosts this replica's leader, which may start an early election.
     pub(crate) fn lose_leader(&mut self, cx: &Context<'_>) {
         if !self.machine.is_quarantined() {

@@ -291,9 +291,11 @@ impl Replica {
         self.machine.is_checkpoint_in_progress()
     }
 
-    /// Returns whether a checkpoint is being written, or has been written but not yet confirmed by a quorum.
+    /// Returns whether a checkpoint is anywhere between the proposal of its mark and its confirmation by a quorum.
     pub(crate) fn is_checkpointing(&self) -> bool {
-        self.machine.is_checkpoint_in_progress() || self.confirmed_index() < self.machine.checkpoint_index()
+        self.machine.marks.is_mark_pending()
+            || self.machine.is_checkpoint_in_progress()
+            || self.confirmed_index() < self.machine.checkpoint_index()
     }
 
     /// Returns the size of the Raft log entries held in memory, in bytes.

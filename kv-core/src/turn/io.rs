@@ -509,6 +509,12 @@ pub enum Notice {
         /// The log index at which the skipped checkpoint should have been taken.
         index: crate::model::types::LogIndex,
     },
+    /// A leader stopped waiting for a quorum of current advance copies, and proposed a shard split without them. The
+    /// child shard's keys are unavailable until those copies have caught up.
+    SplitWithoutCurrentCopies {
+        /// The shard that is being split.
+        shard: ShardId,
+    },
     /// A replica's state diverged from that of a majority. The state was discarded, and will be replaced with the
     /// majority's.
     Diverged {

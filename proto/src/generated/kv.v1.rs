@@ -6969,7 +6969,7 @@ pub struct PeerMessage {
     /// The message's payload.
     #[prost(
         oneof = "peer_message::Body",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 32"
     )]
     pub body: ::core::option::Option<peer_message::Body>,
 }
@@ -7069,6 +7069,10 @@ pub mod peer_message {
         /// internal encoding, and requires cluster feature level 5.
         #[prost(bytes, tag = "30")]
         Cut(::prost::bytes::Bytes),
+        /// The log index of the parent shard's checkpoint up to which the sender has copied the data of `shard`, the child
+        /// of a planned split. Requires cluster feature level 6.
+        #[prost(uint64, tag = "32")]
+        SplitCopy(u64),
     }
 }
 /// Measures the round-trip time to a node that shares a shard with the sender, and reports the sender's health.

@@ -6,19 +6,15 @@
 
 use std::collections::BTreeMap;
 
+use super::reports::CopyReports;
 use crate::{
     checkpoint::job::CheckpointJob,
     membership::bootstrap::configuration,
     model::{
-        command::ClusterCommand,
         shard_map::{CheckedMap, Split},
-        types::{MapVersion, NodeId, ReplicaId, ShardId},
+        types::{LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
     },
-    node::{
-        environment::view::NodeView,
-        members::{lifecycle::ReplicaLifecycle, meta},
-        replicas::Replicas,
-    },
+    node::{environment::view::NodeView, members::lifecycle::ReplicaLifecycle, replicas::Replicas},
     replica::Replica,
     state::{
         ShardState,
@@ -48,78 +44,78 @@ impl SplitScope<'_> {
     }
 }
 
-/// The reason for checking on a split's advance copy, which copies the child shard's data before the split takes
-/// effect.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CopyTrigger {
-    /// A routine check of a split's progress. It starts no work, and only notifies the meta shard if the child shard's
-    /// data has been copied.
-    Step,
-    /// A less frequent check, which also starts copying the child shard's data if there is no copy yet.
-    Retry,
-    /// The parent shard has a newer checkpoint, so the copy of the child shard's data is brought up to date.
-    NewCheckpoint,
+/// The state of this node's advance copy of a split's child shard, which is made before the split takes effect.
+#[derive(Debug)]
+struct AdvanceCopy {
+    child: ShardId,
+    /// The log index of the parent's checkpoint that the copy has reached, or `None` if updating the copy failed.
+    index: Option<LogIndex>,
 }
 
 /// Tracks the copies of parent shard data that this node makes for the child shards of splits.
 #[derive(Debug, Default)]
 pub(super) struct SplitCopies {
-    /// The child replicas whose data this node has mostly copied before their split takes effect, each with its shard
-    /// id.
-    ahead: BTreeMap<ReplicaId, ShardId>,
+    /// The child replicas whose data this node has mostly copied before their split takes effect.
+    ahead: BTreeMap<ReplicaId, AdvanceCopy>,
     /// The shard map version at which this node last verified that it has all the replicas assigned to it, or `None` if
     /// some may be missing.
     complete_at: Option<MapVersion>,
 }
 
 impl SplitCopies {
-    /// Copies the data for this node's replica of a split's child shard before the split takes effect. Notifies the
-    /// meta shard when the copy is finished.
+    /// Starts or updates the advance copy of this node's replica of a split's child shard, if that is due. A copy from
+    /// scratch only starts if `may_start` is true, which limits the rate of retries.
     pub(super) fn copy_ahead(
         &mut self,
         parent: ShardId,
         split: &Split,
-        trigger: CopyTrigger,
+        may_start: bool,
+        reports: &CopyReports,
         scope: &mut SplitScope<'_>,
     ) {
-        let node = scope.view.node;
-        let (Some(to), Some(replica)) = (replica_on(node, split), scope.replicas.get(parent)) else { return };
+        let (Some(to), Some(replica)) = (replica_on(scope.view.node, split), scope.replicas.get(parent)) else {
+            return;
+        };
 
-        // Once the parent has applied the cut, the advance copy no longer needs tracking. Until then, a finished copy
-        // is reported repeatedly until the shard map reflects it, and is refreshed for each new checkpoint so that
-        // little remains to copy after the cut.
+        // Once the parent has applied the cut, the advance copy no longer needs tracking.
         if replica.state().and_then(ShardState::arc).is_none_or(|arc| !arc.contains(split.cut)) {
             self.ahead.remove(&to);
-        } else if self.ahead.contains_key(&to) && trigger != CopyTrigger::NewCheckpoint {
-            if !split.ready.contains(&node) {
-                meta::report(
-                    ClusterCommand::SplitReady { shard: parent, node },
-                    scope.replicas,
-                    scope.view,
-                    scope.outputs,
-                );
-            }
-        } else if trigger != CopyTrigger::Step
-            && scope.has_free_space_for_half(replica)
-            // After a restart, the parent's state may predate the cut even though the child replica already exists.
-            && scope.is_wanted(split.child, to)
-            && scope.lifecycle.begin_copy(to)
-        {
+            return;
+        }
+
+        let is_due = match self.copied_index(split, scope.view.node) {
+            // Each update adds a file to the child, so their number is limited. Save them for when the cut is near.
+            Some(index) => Some(index) < replica.confirmed_index() && reports.has_quorum(split, scope.view),
+            None => may_start && scope.has_free_space_for_half(replica),
+        };
+        // After a restart, the parent's state may predate the cut even though the child replica already exists.
+        if is_due && scope.is_wanted(split.child, to) && scope.lifecycle.begin_copy(to) {
             let job = CheckpointJob::Prepare { from: replica.id(), to, split: Box::new(split.clone()) };
             scope.outputs.push(Output::Checkpoint(Box::new(job)));
         }
     }
 
-    /// Records that the checkpoint thread finished copying a child replica's data ahead of its split.
-    pub(super) fn copied_ahead(&mut self, child: ShardId, replica: ReplicaId) {
-        self.ahead.insert(replica, child);
+    /// Returns the log index of the parent's checkpoint that the advance copy on this `node` has reached, or `None` if
+    /// there is no such copy.
+    pub(super) fn copied_index(&self, split: &Split, node: NodeId) -> Option<LogIndex> {
+        self.ahead.get(&replica_on(node, split)?)?.index
+    }
+
+    /// Records that a child replica's advance copy has reached the parent's checkpoint at `index`.
+    pub(super) fn copied_ahead(&mut self, child: ShardId, replica: ReplicaId, index: Option<LogIndex>) {
+        self.ahead.insert(replica, AdvanceCopy { child, index });
+    }
+
+    /// Records that copying to a child replica failed, so that its advance copy has to start over.
+    pub(super) fn copy_failed(&mut self, replica: ReplicaId) {
+        self.ahead.entry(replica).and_modify(|copy| copy.index = None);
     }
 
     /// Stops tracking the data copied for splits that are no longer in the shard map, and deletes that data if the
     /// split was aborted. The deletion is needed because a node that restarts with a stale map may copy the data again
     /// after reporting it as deleted.
     pub(super) fn remove_ended(&mut self, scope: &mut SplitScope<'_>) {
-        self.ahead.retain(|replica, child| {
+        self.ahead.retain(|replica, AdvanceCopy { child, .. }| {
             let is_in_progress = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
             // If the child isn't in the shard map when its split ends, the split was aborted. Otherwise the child
             // replica owns these files by now.
@@ -180,15 +176,9 @@ impl SplitCopies {
         let hard_state = HardState { term, vote: ReplicaId(0), commit: index };
         let log = RecoveredShard { replica, hard_state, boundary: boundary.clone(), ..RecoveredShard::default() };
 
-        let preferred = local_split_child(child, replicas).and_then(|child| child.split.replicas.first());
-        let is_preferred = preferred.is_some_and(|place| place.node == cx.node);
         replicas.create(child, log, Some(boundary), cx, |replica, cx| {
             replica.load(cx);
-            // Requests for the upper half are waiting, so campaign immediately instead of waiting for an election
-            // timeout.
-            if is_preferred {
-                replica.campaign_first(cx.steady);
-            }
+            replica.campaign_after_split(cx);
         });
     }
 

@@ -23,8 +23,9 @@
 //!
 //! 1. The meta shard chooses the cut position and all ids, exactly once. Each node copies the upper half in advance
 //!    ([`copies`]), so that the child can serve requests soon after the cut regardless of its size.
-//! 2. The parent's leader proposes the cut ([`cuts`]). From that index on, the parent rejects requests for the upper
-//!    half, and its records in that half are frozen. Those requests wait until the child has a leader.
+//! 2. Once a quorum of those copies is current ([`reports`]), the parent's leader proposes the cut ([`cuts`]). From
+//!    that index on, the parent rejects requests for the upper half, and its records in that half are frozen. Those
+//!    requests wait until the child has a leader.
 //! 3. Each node creates the child's first checkpoint from a confirmed parent checkpoint that includes the cut. Because
 //!    the upper half is frozen, all nodes end up with the same state, whichever checkpoint they use.
 //! 4. The meta shard is notified of the cut. Only then does the shard map route clients to the child.
@@ -58,29 +59,33 @@
 mod copies;
 mod cuts;
 mod leftovers;
+mod reports;
 mod settling;
 
 pub(super) use self::copies::SplitScope;
 use self::{
-    copies::{CopyTrigger, SplitCopies},
+    copies::SplitCopies,
     cuts::{Cuts, RETRY_TICKS},
     leftovers::Leftovers,
+    reports::CopyReports,
     settling::ChildSettler,
 };
 use crate::{
     checkpoint::job::CheckpointEvent,
     model::{
         command::ClusterCommand,
+        level::Level,
         shard_map::Split,
-        types::{LogIndex, ShardId},
+        types::{LogIndex, NodeId, ReplicaId, ShardId},
     },
     node::{
+        environment::view::NodeView,
         members::{lifecycle::ReplicaLifecycle, meta},
         replicas::Replicas,
     },
     replica::Replica,
     state::{ShardState, record::StateHeader},
-    turn::Context,
+    turn::{Context, io::Output, message::PeerMessage},
 };
 
 /// Number of ticks between attempts to advance each split in the shard map.
@@ -91,6 +96,7 @@ const STEP_TICKS: u64 = 2;
 pub(super) struct Splits {
     ticks: u64,
     copies: SplitCopies,
+    reports: CopyReports,
     cuts: Cuts,
     settling: ChildSettler,
     leftovers: Leftovers,
@@ -100,6 +106,7 @@ impl Splits {
     /// Performs any split steps that are due on this node.
     pub(super) fn tick(&mut self, scope: &mut SplitScope<'_>) {
         self.ticks += 1;
+        self.reports.tick();
         let members = scope.view.members();
         if self.ticks.is_multiple_of(STEP_TICKS) {
             for (parent, split) in &members.splits {
@@ -135,35 +142,58 @@ impl Splits {
     /// Takes this node's next step in a split that is listed in the shard map. This covers everything from copying the
     /// child shard's data to reporting that the child has a quorum.
     fn step(&mut self, parent: ShardId, split: &Split, scope: &mut SplitScope<'_>) {
-        let child = split.child;
-        let view = scope.view;
-        let is_on_map = view.map.row(child).is_some();
-
-        let trigger = if self.is_retry_tick() { CopyTrigger::Retry } else { CopyTrigger::Step };
-        self.copies.copy_ahead(parent, split, trigger, scope);
+        self.copies.copy_ahead(parent, split, self.is_retry_tick(), &self.reports, scope);
+        self.report_copy(parent, split, scope);
         self.make_children(parent, scope);
-
-        if let Some(leader) = scope.replicas.leading(parent)
-            && let Some(arc) = leader.state().and_then(ShardState::arc)
-        {
-            // Use the parent's own arc to determine whether the cut happened. The shard map is only updated later.
-            if arc.contains(split.cut) {
-                // A leader without enough disk space will never become ready, and a prepared split blocks all moves of
-                // its shard, so don't wait for it.
-                let is_ready = split.ready.contains(&view.node) || !scope.has_free_space_for_half(leader);
-                if is_ready && split.is_prepared() && leader.may_split(split) {
-                    self.cuts.propose_when_due(parent, split, self.ticks, scope);
-                }
-            } else if !is_on_map {
-                meta::report(ClusterCommand::Divide { shard: parent, child }, scope.replicas, view, scope.outputs);
-            }
-        }
+        self.advance_cut(parent, split, scope);
 
         // The child's leader reports this rather than the parent's, because only a commit in the child proves that it
         // has a quorum.
+        let child = split.child;
+        let view = scope.view;
+        let is_on_map = view.map.row(child).is_some();
         let leader = scope.replicas.leading(child);
         if is_on_map && leader.is_some_and(|leader| leader.state().is_some() && leader.has_committed_in_term()) {
             meta::report(ClusterCommand::Settle { shard: parent, child }, scope.replicas, view, scope.outputs);
+        }
+    }
+
+    /// Reports this node's advance copy, if it has one: to the split's other nodes, and to the meta shard until the
+    /// shard map lists this node as ready.
+    fn report_copy(&mut self, parent: ShardId, split: &Split, scope: &mut SplitScope<'_>) {
+        let view = scope.view;
+        let node = view.node;
+        let Some(index) = self.copies.copied_index(split, node) else { return };
+        if !split.ready.contains(&node) {
+            meta::report(ClusterCommand::SplitReady { shard: parent, node }, scope.replicas, view, scope.outputs);
+        }
+
+        if view.level() >= Level::SPLIT_COPY_REPORTS {
+            self.reports.record(split.child, node, index);
+            let message = PeerMessage::SplitCopy { shard: split.child, index };
+            let others = split.replicas.iter().map(|place| place.node).filter(|to| *to != node);
+            scope.outputs.extend(others.map(|to| Output::Send { to, message: message.clone() }));
+        }
+    }
+
+    /// Proposes a split's cut if it is due, or reports the applied cut to the meta shard. Does nothing unless this node
+    /// leads the parent.
+    fn advance_cut(&mut self, parent: ShardId, split: &Split, scope: &mut SplitScope<'_>) {
+        let view = scope.view;
+        let Some(leader) = scope.replicas.leading(parent) else { return };
+        let Some(arc) = leader.state().and_then(ShardState::arc) else { return };
+
+        // Use the parent's own arc to determine whether the cut happened. The shard map is only updated later.
+        if arc.contains(split.cut) {
+            // A leader without enough disk space will never become ready, and a prepared split blocks all moves of its
+            // shard, so don't wait for it.
+            let is_ready = split.ready.contains(&view.node) || !scope.has_free_space_for_half(leader);
+            if is_ready && split.is_prepared() && leader.may_split(split) {
+                self.cuts.propose_when_due(parent, split, &self.reports, self.ticks, scope);
+            }
+        } else if view.map.row(split.child).is_none() {
+            let divide = ClusterCommand::Divide { shard: parent, child: split.child };
+            meta::report(divide, scope.replicas, view, scope.outputs);
         }
     }
 
@@ -173,8 +203,8 @@ impl Splits {
         // A busy replica may have skipped the split's checkpoint mark, and the next regular checkpoint could be a
         // minute away.
         if awaits_checkpoint
-            && self.is_retry_tick()
-            && let Some(replica) = scope.replicas.get_mut(parent).filter(|replica| !replica.is_writing_checkpoint())
+            && let Some(replica) = scope.replicas.get_mut(parent)
+            && (!replica.is_checkpointing() || (self.is_retry_tick() && !replica.is_writing_checkpoint()))
         {
             replica.request_checkpoint();
             scope.replicas.touch(parent);
@@ -185,9 +215,43 @@ impl Splits {
     /// checkpoint to the shards that are being split off from `parent`.
     pub(super) fn checkpoint_confirmed(&mut self, parent: ShardId, scope: &mut SplitScope<'_>) {
         if let Some(split) = scope.view.members().splits.get(&parent) {
-            self.copies.copy_ahead(parent, split, CopyTrigger::NewCheckpoint, scope);
+            self.copies.copy_ahead(parent, split, true, &self.reports, scope);
+            self.advance_cut(parent, split, scope);
         }
         self.make_children(parent, scope);
+    }
+
+    /// Handles the completion of a job that made or updated the advance copy for a `replica` of the shard `child`.
+    pub(super) fn advance_copy_finished(&mut self, child: ShardId, replica: ReplicaId, scope: &mut SplitScope<'_>) {
+        scope.lifecycle.end_copy(replica);
+
+        // The job has caught up with every checkpoint whose confirmation preceded this event, unless it reached its
+        // limit on updates. Waiting would then only leave more to copy, so that copy counts as current too.
+        let planned = split_into(child, scope.view);
+        let parent = planned.and_then(|(parent, _)| scope.replicas.get(parent));
+        self.copies.copied_ahead(child, replica, parent.map(|parent| parent.confirmed_index().unwrap_or_default()));
+
+        if let Some((parent, split)) = planned {
+            self.report_copy(parent, split, scope);
+            self.advance_cut(parent, split, scope);
+        }
+    }
+
+    /// Handles the report that the advance copy of `child` on the node `from` has reached the parent's checkpoint at
+    /// `index`. Ignores the report unless the local shard map lists that node for the split.
+    pub(super) fn handle_copy_report(
+        &mut self,
+        from: NodeId,
+        child: ShardId,
+        index: LogIndex,
+        scope: &mut SplitScope<'_>,
+    ) {
+        if let Some((parent, split)) = split_into(child, scope.view)
+            && split.replicas.iter().any(|place| place.node == from)
+        {
+            self.reports.record(child, from, index);
+            self.advance_cut(parent, split, scope);
+        }
     }
 
     /// Handles a checkpoint thread event about a split: a finished or failed copy, the totals of a child's records, or
@@ -200,10 +264,6 @@ impl Splits {
         cx: &mut Context<'_>,
     ) {
         match event {
-            CheckpointEvent::Prepared { shard, replica } => {
-                lifecycle.end_copy(replica);
-                self.copies.copied_ahead(shard, replica);
-            }
             CheckpointEvent::SplitCopied { shard, replica, footer } => {
                 lifecycle.end_copy(replica);
                 SplitCopies::create_child(shard, footer, replicas, lifecycle, cx);
@@ -211,6 +271,7 @@ impl Splits {
             CheckpointEvent::SplitCopyFailed { replica, .. } => {
                 point!(SplitChildNotMade);
                 lifecycle.end_copy(replica);
+                self.copies.copy_failed(replica);
             }
             CheckpointEvent::ChildSummed { replica, child } => self.settling.record_sum(replica, child),
             CheckpointEvent::Leftovers { shard, replica, keys, next } => {
@@ -219,4 +280,9 @@ impl Splits {
             _ => debug_assert!(false, "the node gives the splits only their own events"),
         }
     }
+}
+
+/// Returns the split in the shard map that creates the shard `child`, along with its parent shard.
+fn split_into(child: ShardId, view: NodeView<'_>) -> Option<(ShardId, &Split)> {
+    view.members().splits.iter().find(|(_, split)| split.child == child).map(|(parent, split)| (*parent, split))
 }

@@ -1,7 +1,7 @@
 //! Starts elections without waiting for the election timeout.
 //!
 //! When a shard has no leader, its preferred leader campaigns immediately, so that a new or restarted cluster starts
-//! serving quickly.
+//! serving quickly. The replicas of a split's child hold a fast election instead, as if they had lost their leader.
 //!
 //! # When the leader is lost
 //!
@@ -160,12 +160,26 @@ impl Consensus {
         let can_win = self.raft.raft.promotable() && self.other_voters() > 0;
         if can_win && has_state && !self.is_installing() && !cx.pressure.is_degraded() {
             point!(LeaderLost);
-            let ticks_left = cx.settings.election_ticks;
-            let is_slow = cx.pressure.is_slow();
-            self.campaigns.fast_election =
-                Some(FastElection { term: self.term(), ticks_left, has_yielded: false, is_slow });
-            self.campaign_fast_unless_slow(cx.steady);
+            self.begin_fast_election(cx);
         }
+    }
+
+    /// Starts the first election of a shard that a split has just created. Requests for its keys are waiting, so every
+    /// replica campaigns as soon as it exists. The winner later transfers leadership to the preferred leader.
+    pub(crate) fn campaign_after_split(&mut self, cx: &Context<'_>) {
+        if self.other_voters() == 0 {
+            self.campaign_first(cx.steady);
+        } else if !cx.pressure.is_degraded() {
+            self.begin_fast_election(cx);
+        }
+    }
+
+    fn begin_fast_election(&mut self, cx: &Context<'_>) {
+        let ticks_left = cx.settings.election_ticks;
+        let is_slow = cx.pressure.is_slow();
+        self.campaigns.fast_election =
+            Some(FastElection { term: self.term(), ticks_left, has_yielded: false, is_slow });
+        self.campaign_fast_unless_slow(cx.steady);
     }
 
     /// Returns the fast election that this replica started when its leader failed, or `None` if there is none or a new

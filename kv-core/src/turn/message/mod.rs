@@ -183,6 +183,13 @@ pub enum PeerMessage {
     /// Reports a change for the meta shard's leader to record: either [`ClusterCommand::ReportReplicas`] or
     /// [`ClusterCommand::ReplicasDeleted`].
     ClusterTell(Box<ClusterCommand>),
+    /// Reports how recent the sender's advance copy of a planned split's child shard is. Requires feature level 6.
+    SplitCopy {
+        /// The child shard.
+        shard: ShardId,
+        /// The log index of the parent shard's checkpoint that the copy has reached.
+        index: LogIndex,
+    },
     /// Reports to the meta shard's leader which cluster members the sender is receiving no messages from.
     Unheard {
         /// The members that are unresponsive from the sender's point of view.
@@ -354,6 +361,7 @@ impl PeerMessage {
             | Self::SnapshotEnd { shard, .. }
             | Self::Step { shard, .. }
             | Self::Time { shard, .. }
+            | Self::SplitCopy { shard, .. }
             | Self::Marks { shard, .. } => Some(*shard),
 
             Self::LeadershipAsk { .. }

@@ -53,6 +53,11 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
             metrics.mark_skipped(*shard);
             tracing::debug!(%shard, %index, "a replica skipped a mark because it was busy with a checkpoint");
         }
+        Notice::SplitWithoutCurrentCopies { shard } => tracing::warn!(
+            %shard,
+            "splitting a shard although a quorum of its nodes hasn't copied the latest writes in time; requests for \
+             the new shard wait until those copies finish"
+        ),
         Notice::Diverged { shard, index, own, majority, held_by } => {
             metrics.state_replaced(*shard);
             let held_by = DisplayList(held_by.iter().map(|node| format!("n{node}")).collect());

@@ -70,12 +70,13 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
 fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() {
     let kept = [
         // The node that leads the most shards leads none that has a replica on the node that leads the fewest.
-        1_798_996_462,
+        ("a cluster is founded", 1_798_996_462),
         // Lease promises delay an election, and a client starts its backoff just before the election finishes.
-        5_079,
+        ("a node with read leases is killed", 5_079),
     ];
-    for seed in (1..=pauses::SCENARIO_COUNT).chain(kept) {
-        let played = pauses::run(seed, Trace::new(None));
+    let fresh = (1..=pauses::SCENARIO_COUNT).map(|seed| (seed, pauses::run(seed, Trace::new(None))));
+    let saved = kept.into_iter().map(|(name, seed)| (seed, pauses::run_named(name, seed, Trace::new(None))));
+    for (seed, played) in fresh.chain(saved) {
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
     }
 }

@@ -165,6 +165,11 @@ impl Marks {
         self.is_unconfirmed_full
     }
 
+    /// Returns whether this leader has proposed a mark that it hasn't applied yet.
+    pub(crate) fn is_mark_pending(&self) -> bool {
+        self.outstanding_ticks.is_some()
+    }
+
     /// Clears this replica's own checkpoints after its state was lost. The other replicas' reports remain valid.
     pub(super) fn lose_state(&mut self) {
         self.reports.own.clear();

@@ -37,7 +37,7 @@ use super::{
 };
 
 /// Number of [`PeerMessage`] variants.
-pub(super) const KINDS: usize = 28;
+pub(super) const KINDS: usize = 29;
 
 /// Returns the index of the message's enum variant, which is less than [`KINDS`]. Adding a variant causes a compile
 /// error here, as a reminder to add it to the [`message`] generator too.
@@ -71,6 +71,7 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::Ping(_) => 25,
         PeerMessage::Pong(_) => 26,
         PeerMessage::Cut(_) => 27,
+        PeerMessage::SplitCopy { .. } => 28,
     }
 }
 
@@ -209,6 +210,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         }
         26 => PeerMessage::Pong(Pong { sent: Time(number_of(random)), sync_micros: number_of(random) }),
         27 => PeerMessage::Cut(Box::new(cuts::message(random))),
+        28 => PeerMessage::SplitCopy { shard, index: LogIndex(number_of(random)) },
         19 => PeerMessage::UsersVersion(number_of(random)),
         20 => {
             let user = User::new(UserId(random.u64(1..)), "admin", Rights::all(), TokenHash([random.u8(..); 32]));

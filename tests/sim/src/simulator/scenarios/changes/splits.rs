@@ -7,17 +7,13 @@ use kv_core::{
     shard_map::Split,
 };
 
-use super::stage::{CHILD, SECOND, SHARD, ScenarioDriver, StepResult, holds, writes, writes_entry};
+use super::stage::{CHILD, SECOND, SHARD, ScenarioDriver, StepResult, holds, is_cut, writes, writes_entry};
 use crate::simulator::world::cluster::disturbances::MessageFilter;
 
 /// Requests a shard split, and waits until `node` is about to write the Raft entry for the split to its WAL.
 fn propose(stage: &mut ScenarioDriver, node: usize) -> StepResult {
-    let is_split = |entry: &LogEntry| {
-        decode_batch(&entry.data)
-            .is_ok_and(|commands| commands.iter().any(|command| matches!(command, Command::Split(_))))
-    };
     stage.request_split()?;
-    stage.until("the split is proposed", |world| writes_entry(world, node, is_split))
+    stage.until("the split is proposed", |world| writes_entry(world, node, is_cut))
 }
 
 /// Stalls the followers' disks so that the Raft entry for a shard split stays uncommitted. Writes queue up behind that

@@ -3,7 +3,7 @@
 
 use fastrand::Rng;
 use kv_core::{
-    command::ClusterCommand,
+    command::{ClusterCommand, Command, decode_batch},
     configuration::Configuration,
     io::Operation,
     level::Level,
@@ -226,7 +226,7 @@ impl<'a> ScenarioDriver<'a> {
         self.world.stop(node, true, "crashed");
     }
 
-    pub(super) fn restart(&mut self, node: usize) {
+    pub(crate) fn restart(&mut self, node: usize) {
         self.crash(node);
         self.world.schedule_start(node, 0);
     }
@@ -268,6 +268,11 @@ pub(super) fn holds(world: &World, node: usize, shard: ShardId) -> bool {
 pub(super) fn writes(world: &World, node: usize, predicate: impl Fn(&Record) -> bool) -> bool {
     let batch = world.machines[node].process.as_ref().and_then(|process| process.writing.as_ref());
     batch.is_some_and(|batch| batch.records.iter().any(predicate))
+}
+
+/// Returns whether a Raft entry contains a split's cut.
+pub(crate) fn is_cut(entry: &LogEntry) -> bool {
+    decode_batch(&entry.data).is_ok_and(|commands| commands.iter().any(|command| matches!(command, Command::Split(_))))
 }
 
 /// Returns whether the node is about to write a Raft entry of [`SHARD`] that matches `predicate` to its WAL.

@@ -1,4 +1,5 @@
-//! Scenarios that bound the pauses clients see when a node fails or is slow, and that check leader placement.
+//! Scenarios that bound the pauses clients see when a node fails or is slow or a shard is split, and that check
+//! leader placement.
 //!
 //! Unless stated otherwise, each scenario has three nodes, twelve shards, 1 ms syncs and a write-only workload. The
 //! seed selects the scenario and randomizes the target node, the timing and all delays. All checks of an ordinary run
@@ -9,6 +10,7 @@ mod helpers;
 mod leader_transfers;
 mod placement;
 mod slow_nodes;
+mod splits;
 mod step_down;
 
 use super::changes::{
@@ -52,6 +54,10 @@ const SCENARIOS: &[Scenario] = &[
     ("a node is in a crash loop", step_down::little_load, step_down::crash_loop),
     ("a disk stays slow while nobody writes", default_plan, slow_nodes::slow_and_idle),
     ("equal nodes are in distant sites", slow_nodes::several_nodes, slow_nodes::sites),
+    ("the followers restart before a large shard is split", splits::large_shard, splits::followers_restart),
+    ("a split's child can't have its preferred leader", splits::large_shard, splits::preferred_leader_is_down),
+    ("a split waits long for a quorum of copies", splits::large_shard, splits::quorum_is_late),
+    ("a large shard is split during an upgrade", splits::older_node, splits::undisturbed),
 ];
 
 /// Number of scenarios that check client-visible pauses and leader placement. Any range of this many consecutive seeds
@@ -62,7 +68,21 @@ pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 /// the run for violations.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
-    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
+    run_scenario(SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize], seed, trace)
+}
+
+/// Runs the scenario with the given name, so that a saved seed keeps its scenario when others are added.
+///
+/// # Panics
+/// Panics if no scenario has that name.
+#[must_use]
+pub fn run_named(name: &str, seed: u64, trace: Trace) -> ScenarioOutcome {
+    let scenario = SCENARIOS.iter().find(|(known, ..)| *known == name).expect("a scenario has that name");
+    run_scenario(*scenario, seed, trace)
+}
+
+fn run_scenario(scenario: Scenario, seed: u64, trace: Trace) -> ScenarioOutcome {
+    let (name, adjust, play) = scenario;
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
     let writes = Workload { operations_per_second: 100, open_max: 256, keys: 400, reads_percent: 0, ..light.workload };
     let mut plan = Plan {

@@ -242,6 +242,7 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::ClusterTell(command) => command.level(),
         PeerMessage::Step { step, .. } => step.level(),
         PeerMessage::Cut(_) => Level::SNAPSHOTS,
+        PeerMessage::SplitCopy { .. } => Level::SPLIT_COPY_REPORTS,
         PeerMessage::Time { .. } => Level::SHARED_TIME,
         PeerMessage::Settings(settings) => settings.level(),
         PeerMessage::Ping(_) | PeerMessage::Pong(_) => Level::SLOW_NODES,
