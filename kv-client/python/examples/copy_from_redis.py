@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
 from redis.asyncio import Redis
-from redis.exceptions import NoPermissionError, RedisError
+from redis.exceptions import RedisError, ResponseError
 
 import kv_client
 from kv_client.aio import Client
@@ -63,15 +63,31 @@ async def read_items(source: Redis, keys: list[bytes]) -> list[Item]:
     for key in keys:
         for command in (["MULTI"], ["TYPE", key], ["GETRANGE", key, 0, VALUE_BYTES_MAX], ["PTTL", key], ["EXEC"]):
             pipeline.execute_command(*command)
-    answers = await pipeline.execute()
+    answers = await pipeline.execute(raise_on_error=False)
     now = time.monotonic()
 
     items = []
-    for key, (kind, value, ttl_ms) in zip(keys, answers[4::5], strict=True):
+    for number, key in enumerate(keys):
+        multi, *results, executed = answers[5 * number : 5 * number + 5]
+        # If MULTI is refused, as it is for a user with only +@read, the three commands run on their own.
+        if not isinstance(multi, ResponseError):
+            raise_first_error(*results, executed)
+            results = executed
+        kind, value, ttl_ms = results
+        # GETRANGE fails for a key of another type.
+        value = value if kind == b"string" else b""
+        raise_first_error(kind, value, ttl_ms)
+
         # -1 means that the key has no expiry. With -2 it is gone, and its deadline has passed.
         deadline = None if ttl_ms == -1 else now + ttl_ms / 1000
-        items.append(Item(key, kind.decode(), value if kind == b"string" else b"", deadline))
+        items.append(Item(key, kind.decode(), value, deadline))
     return items
+
+
+def raise_first_error(*answers: object) -> None:
+    for answer in answers:
+        if isinstance(answer, ResponseError):
+            raise answer
 
 
 async def write_item(kv: Client, item: Item, counts: Counts) -> None:
@@ -102,8 +118,8 @@ async def warn_of_other_keys(source: Redis) -> None:
     """SCAN sees one database of one server."""
     try:
         info = await source.info()
-    except NoPermissionError:
-        print("INFO is not allowed; check yourself for other databases, and other nodes of a cluster", file=sys.stderr)
+    except ResponseError:
+        print("INFO was refused; check yourself for other databases, and other nodes of a cluster", file=sys.stderr)
         return
 
     if info.get("cluster_enabled"):

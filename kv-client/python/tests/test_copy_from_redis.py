@@ -128,13 +128,27 @@ def test_a_node_of_a_cluster_is_copied_by_a_pattern_and_with_a_password(serve, s
     assert [entry.value for entry in kv.scan(name)] == [b"a", b"b"]
 
 
-def test_a_key_whose_expiry_can_not_be_read_is_not_made_permanent(serve, shared_cluster, kv, name):
+def test_permission_to_read_is_enough_even_if_info_is_disabled(serve, shared_cluster, kv, name):
+    with serve("--rename-command", "INFO", "") as (source, url):
+        source.set(name, "a", ex=3600)
+        source.hset(f"{name}/hash", "a", "1")
+        source.execute_command("ACL", "SETUSER", "default", "-@all", "+@read")
+        ran = copy(url, shared_cluster.url)
+
+    assert ran.stdout.splitlines() == ["copied: 1, of which 1 expire", "left, hash: 1"], ran.stderr
+    assert "INFO was refused" in ran.stderr
+    assert [entry.value for entry in kv.scan(name)] == [b"a"]
+
+
+@pytest.mark.parametrize("transactions", ["+@transaction", "-@transaction"])
+@pytest.mark.parametrize("command", ["pttl", "getrange"])
+def test_a_key_that_can_be_read_only_in_part_is_not_copied(serve, shared_cluster, kv, name, command, transactions):
     with serve() as (source, url):
         source.set(name, "a", ex=3600)
-        source.execute_command("ACL", "SETUSER", "default", "-pttl", "-info")
+        source.execute_command("ACL", "SETUSER", "default", f"-{command}", "-info", transactions)
         ran = copy(url, shared_cluster.url)
 
     assert ran.returncode == 1
-    assert "'pttl'" in ran.stderr
+    assert f"'{command}'" in ran.stderr
     assert "run the copy again" in ran.stderr
     assert kv.get(name) is None
