@@ -39,8 +39,14 @@ pub(super) struct Cloud {
 }
 
 impl Cloud {
-    /// Collects and validates the store's settings from the environment and from `given`, which takes precedence.
-    pub(super) fn new(vendor: Vendor, url: Url, given: BTreeMap<String, String>, timeout: Duration) -> Result<Self> {
+    /// Collects and validates the store's settings from `environment` and from `given`, which takes precedence.
+    pub(super) fn new(
+        vendor: Vendor,
+        url: Url,
+        environment: Vec<(OsString, OsString)>,
+        given: BTreeMap<String, String>,
+        timeout: Duration,
+    ) -> Result<Self> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         if !url.host_str().unwrap_or_default().bytes().all(is_plain) {
             return Err(Error::Invalid("a bucket name may contain only letters, digits, '.', '-' and '_'".to_owned()));
@@ -48,13 +54,16 @@ impl Cloud {
 
         // Override `object_store`'s default request timeout of 30 s.
         let mut settings = vec![("timeout".to_owned(), humantime::format_duration(timeout).to_string())];
-        if vendor == Vendor::S3 {
-            // All S3-compatible stores support single deletes, but not all support bulk deletes.
+        if vendor != Vendor::Azure {
+            // Not all stores support bulk deletes, and `object_store` doesn't retry a delete that fails inside a batch.
+            // Its client for Azure has no such setting.
             settings.push(("disable_bulk_delete".to_owned(), "true".to_owned()));
         }
 
-        let inherited = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-        let inherited = inherited.filter(|(name, _)| name.starts_with(vendor.variables()));
+        let variables = environment.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+        let (own, others): (Vec<_>, Vec<_>) = variables.partition(|(name, _)| name.starts_with(vendor.variables()));
+        // Azure's App Service and Container Apps set this variable to the address of the managed identity's tokens.
+        let inherited = others.into_iter().filter(|(name, _)| name == "IDENTITY_ENDPOINT").chain(own);
         for (name, value) in inherited.chain(given.into_iter().map(|(name, value)| (name, OsString::from(value)))) {
             let checked = vendor.check(&name.to_ascii_lowercase(), &value);
             settings.extend(checked.map_err(|cause| Error::Invalid(format!("{name} {cause}")))?);
@@ -107,15 +116,21 @@ impl Cloud {
         Ok(Arc::new(PrefixStore::new(built.map_err(|error| wrong(&error))?, prefix)))
     }
 
-    /// Rejects an `http://` endpoint unless plain HTTP is explicitly allowed. `object_store` would only report "builder
-    /// error".
+    /// Rejects an `http://` endpoint unless plain HTTP is explicitly allowed. `object_store` would retry until the
+    /// timeout and then report "builder error" or, for Google Cloud Storage, send the credentials unencrypted.
     fn check_plain_http(&self) -> Result<()> {
-        let allows_http =
-            self.settings.iter().any(|(name, _)| name.ends_with("allow_http") || name.ends_with("use_emulator"));
-        let is_store = |name: &str| ["aws_endpoint", "aws_endpoint_url", "azure_storage_endpoint"].contains(&name);
-        let plain =
-            self.settings.iter().rfind(|(name, _)| is_store(name)).filter(|(_, url)| url.starts_with("http://"));
-        match plain {
+        let last = |names: &[&str]| {
+            let prefix = self.vendor.variables().to_ascii_lowercase();
+            self.settings.iter().rfind(|(name, _)| names.contains(&name.trim_start_matches(&prefix)))
+        };
+        // `object_store` rejects a value that is neither true nor false.
+        let is_false = |value: &str| ["0", "false", "off", "no", "n"].contains(&&*value.to_ascii_lowercase());
+        let is_on = |names: &[&str]| last(names).is_some_and(|(_, value)| !is_false(value));
+        let allows_http = is_on(&["allow_http"]) || is_on(&["use_emulator", "storage_use_emulator"]);
+
+        let endpoint =
+            last(&["endpoint_url_s3"]).or(last(&["endpoint", "endpoint_url", "storage_endpoint", "base_url"]));
+        match endpoint.filter(|(_, url)| url.to_ascii_lowercase().starts_with("http://")) {
             Some((name, _)) if !allows_http => Err(Error::Invalid(format!(
                 "{} does not use TLS; use https://, or set {}ALLOW_HTTP=true",
                 name.to_ascii_uppercase(),
@@ -222,5 +237,61 @@ fn google_key(text: &str) -> Checked<String> {
     match serde_json::from_str::<serde_json::Value>(text) {
         Ok(key) if key["private_key"].is_string() => Ok(text.to_owned()),
         _ => Err("gives no key of a service account; expected a JSON object with a \"private_key\"".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Configures a store from `variables`, given as `NAME=VALUE` words. It sends no request.
+    fn configure(vendor: Vendor, variables: &str) -> Result<Cloud> {
+        let pairs = variables.split(' ').map(|variable| variable.split_once('=').unwrap());
+        let environment = pairs.map(|(name, value)| (name.into(), value.into())).collect();
+        Cloud::new(vendor, Url::parse("s3://bucket").unwrap(), environment, BTreeMap::new(), BACKOFF_MAX)
+    }
+
+    #[test]
+    fn every_name_of_a_plain_endpoint_needs_allow_http() {
+        for (vendor, name) in [
+            (Vendor::S3, "AWS_ENDPOINT"),
+            (Vendor::S3, "AWS_ENDPOINT_URL"),
+            (Vendor::S3, "AWS_ENDPOINT_URL_S3"),
+            (Vendor::Azure, "AZURE_ENDPOINT"),
+            (Vendor::Azure, "AZURE_STORAGE_ENDPOINT"),
+            (Vendor::Google, "GOOGLE_BASE_URL"),
+        ] {
+            let switch = format!("{}ALLOW_HTTP", vendor.variables());
+            for value in ["", "false", "0", "No"] {
+                let error = configure(vendor, &format!("{name}=HTTP://127.0.0.1 {switch}={value}")).err().unwrap();
+                assert!(error.to_string().contains(&format!("{name} does not use TLS")), "{error}");
+            }
+            assert!(configure(vendor, &format!("{name}=http://127.0.0.1 {switch}=true")).is_ok());
+            assert!(configure(vendor, &format!("{name}=https://127.0.0.1")).is_ok());
+        }
+
+        // The endpoint for S3 overrides the one for all services.
+        assert!(configure(Vendor::S3, "AWS_ENDPOINT_URL_S3=https://127.0.0.1 AWS_ENDPOINT=http://127.0.0.1").is_ok());
+        assert!(configure(Vendor::S3, "AWS_ENDPOINT_URL_S3=http://127.0.0.1 AWS_ENDPOINT=https://127.0.0.1").is_err());
+    }
+
+    #[test]
+    fn google_deletes_are_not_batched() {
+        let settings = configure(Vendor::Google, "GOOGLE_BASE_URL=https://127.0.0.1").unwrap().settings;
+        let is_switch = |name: &str| name.parse().ok() == Some(GoogleConfigKey::DisableBulkDelete);
+        assert!(settings.iter().any(|(name, value)| is_switch(name) && value == "true"));
+    }
+
+    #[test]
+    fn azure_takes_the_endpoint_of_its_managed_identity_from_the_platform() {
+        let endpoint = |variables: &str| {
+            let settings = configure(Vendor::Azure, variables).unwrap().settings;
+            let last = settings.into_iter().rfind(|(name, _)| name.parse().ok() == Some(AzureConfigKey::MsiEndpoint));
+            last.unwrap().1
+        };
+        let platform = "IDENTITY_ENDPOINT=http://127.0.0.1/platform";
+        assert_eq!(endpoint(platform), "http://127.0.0.1/platform");
+        assert_eq!(endpoint(&format!("AZURE_MSI_ENDPOINT=http://127.0.0.1/own {platform}")), "http://127.0.0.1/own");
+        assert!(configure(Vendor::S3, "IDENTITY_ENDPOINT=ignored").is_ok());
     }
 }

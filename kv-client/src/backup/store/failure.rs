@@ -10,6 +10,8 @@ use object_store::client::{HttpError, HttpErrorKind};
 
 use crate::backup::error::Error;
 
+/// The text that precedes the HTTP status in the errors of `object_store`.
+pub(super) const STATUS_PREFIX: &str = "non-2xx status code: ";
 /// Maximum number of characters to show from an object store's error code or message.
 const MESSAGE_CHARS_MAX: usize = 300;
 /// The errno value of `EIO` on every Unix. `std` has no `ErrorKind` for it.
@@ -122,7 +124,8 @@ struct ErrorResponse<'a> {
 impl<'a> ErrorResponse<'a> {
     fn in_text(text: &'a str) -> Option<Self> {
         let between = |before: &str, after: &str| Some(text.split_once(before)?.1.split_once(after)?.0);
-        let status = between("non-2xx status code: ", ":");
+        // Azure deletes are sent as batches, and the status of a failed delete has a format of its own.
+        let status = between(STATUS_PREFIX, ":").or_else(|| between(" (code: ", ")"));
         let code = between("<Code>", "</Code>");
         status.or(code)?;
 
@@ -139,6 +142,8 @@ impl<'a> ErrorResponse<'a> {
             }
             (code, _) if code.contains("QuotaExceeded") || code.contains("StorageFull") => (Cause::Full, FULL_ADVICE),
             (_, 507) => (Cause::Full, FULL_ADVICE),
+            // Backblaze B2 has no error code for this.
+            (_, 403) if self.message.contains("storage cap exceeded") => (Cause::Full, FULL_ADVICE),
             ("NoSuchUpload" | "InvalidPart" | "InvalidBlockList", _) => {
                 (Cause::Broken, "make sure that nothing aborts running uploads there")
             }

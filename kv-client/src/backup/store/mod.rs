@@ -10,7 +10,8 @@
 //! | `damaged/SOURCE-RANDOM` | Empty. A reader found this file to be corrupt, so later backups don't reuse it |
 //! | `orphans/HASH` | The names of the files that a backup found in a store without manifests. See [`orphans`] |
 //! | `orphans/none` | Empty. The store was empty, and its first backup hasn't completed yet |
-//! | `running/RANDOM` | Empty. The [`lock`] held by a backup |
+//! | `orphans/ended` | Empty. Cancels `orphans/none` in a store that permits neither deleting nor replacing it |
+//! | `running/HOLDERNUMBER` | A marker of the [`lock`] held by a backup or prune |
 //! | `running/pin-ID-RANDOM` | Empty. A restore is reading this backup, so [`prune`] keeps it |
 //!
 //! Invariant: files and manifests are never overwritten, and objects whose names don't match these patterns are never
@@ -120,7 +121,7 @@ struct StoreBackend {
     with_checksums: OnceLock<Arc<dyn ObjectStore>>,
     /// Whether a request failed because the store was full.
     was_full: AtomicBool,
-    /// Whether a write's response showed that the bucket is versioned, and so retains deleted objects.
+    /// Whether a read's response showed that the bucket is versioned, and so retains deleted objects.
     is_versioned: AtomicBool,
 }
 
@@ -175,7 +176,7 @@ impl Store {
                 tracker.run(async { Ok(on_disk(&format!("open {url}"), timeout, opening).await?) }).await?
             }
             Address::Cloud(vendor, url) => {
-                let cloud = Cloud::new(vendor, url, settings, timeout)?;
+                let cloud = Cloud::new(vendor, url, std::env::vars_os().collect(), settings, timeout)?;
                 let objects = cloud.open(false)?;
                 StoreBackend { cloud: Some(cloud), ..StoreBackend::of(objects) }
             }

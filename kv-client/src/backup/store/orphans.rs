@@ -17,6 +17,7 @@ use object_store::path::Path;
 
 use super::{
     Store,
+    failure::Failure,
     files::{Files, is_file_name},
     is_hex,
     listing::MANIFESTS,
@@ -28,6 +29,8 @@ use crate::backup::error::{Error, Result};
 pub(super) const ORPHANS: &str = "orphans";
 /// Name of the marker object that exists until the first backup to a store completes.
 pub(super) const FIRST_BACKUP_MARKER: &str = "none";
+/// Name of the object that cancels [`FIRST_BACKUP_MARKER`] if that marker can be neither deleted nor overwritten.
+const FIRST_BACKUP_ENDED: &str = "ended";
 /// Number of days for which orphaned files (backup files whose manifests went missing) are protected from pruning.
 /// Without a limit, deliberately deleting manifests would leak the space of their files permanently.
 pub(super) const ORPHAN_DAYS: u64 = 30;
@@ -67,11 +70,15 @@ impl Store {
         if !self.awaits_first_backup().await? {
             return Ok(());
         }
-        match self.delete(&path(ORPHANS, FIRST_BACKUP_MARKER)).await {
-            // Only an empty marker counts, so overwrite it instead. A scheduled backup may not have delete permission.
-            Err(failure) if failure.is_refusal() => Ok(self.put(ORPHANS, FIRST_BACKUP_MARKER, "ended").await?),
-            deleted => Ok(deleted?),
+        // A scheduled backup may not have delete permission. Only an empty marker counts, so overwriting it works too,
+        // but on Google Cloud Storage that requires the same permission.
+        let mut cleared = self.delete(&path(ORPHANS, FIRST_BACKUP_MARKER)).await;
+        for (name, contents) in [(FIRST_BACKUP_MARKER, "ended"), (FIRST_BACKUP_ENDED, "")] {
+            if cleared.as_ref().is_err_and(Failure::is_refusal) {
+                cleared = self.put(ORPHANS, name, contents).await;
+            }
         }
+        Ok(cleared?)
     }
 
     /// Checks that it is safe to prune a store that has no manifests. Fails if the store contains backup files, because
@@ -110,6 +117,8 @@ impl Store {
     }
 
     async fn awaits_first_backup(&self) -> Result<bool> {
-        Ok(self.objects_in(ORPHANS).await?.get(FIRST_BACKUP_MARKER).is_some_and(|marker| marker.size == 0))
+        let objects = self.objects_in(ORPHANS).await?;
+        let is_marked = objects.get(FIRST_BACKUP_MARKER).is_some_and(|marker| marker.size == 0);
+        Ok(is_marked && !objects.contains_key(FIRST_BACKUP_ENDED))
     }
 }

@@ -1,8 +1,8 @@
 //! Requests to a backup store. Each request is retried until the store's timeout elapses.
 //!
-//! `object_store` retries most failures itself, but not a delete whose connection is reset or a truncated response.
-//! This module retries those. It also resends requests that get no response, for example because a proxy dropped them,
-//! which would otherwise use up the whole timeout.
+//! `object_store` retries most failures itself, but not a delete whose connection is reset, a delete that fails inside
+//! an Azure batch, or a truncated response. This module retries those. It also resends requests that get no response,
+//! for example because a proxy dropped them, which would otherwise use up the whole timeout.
 
 use std::{
     collections::BTreeMap,
@@ -76,7 +76,7 @@ impl Store {
         verb: &str,
         request: impl Fn() -> F,
     ) -> RequestResult<T> {
-        self.retry_broken_connections(|| self.wait_for(verb, 1, self.hedged(&request))).await
+        self.retry_transient_failures(|| self.wait_for(verb, 1, self.hedged(&request))).await
     }
 
     /// Sends a request, and sends duplicates periodically while there is no response. Returns the first response. Only
@@ -94,14 +94,15 @@ impl Store {
         }
     }
 
-    async fn retry_broken_connections<T, F: Future<Output = RequestResult<T>>>(
+    async fn retry_transient_failures<T, F: Future<Output = RequestResult<T>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> RequestResult<T> {
         let end = Instant::now() + self.timeout;
         loop {
             match attempt().await {
-                Err(failure) if failure.cause == Cause::Broken && Instant::now() < end => {}
+                Err(failure) if matches!(failure.cause, Cause::Broken | Cause::Unavailable) && Instant::now() < end => {
+                }
                 ended => return ended,
             }
             sleep(Cloud::backoff(self.timeout).mul_f64(fastrand::f64())).await;
@@ -119,17 +120,27 @@ impl Store {
             }
             Ok(objects)
         };
-        self.retry_broken_connections(|| self.hedged(&list)).await
+        self.retry_transient_failures(|| self.hedged(&list)).await
     }
 
     /// Returns an object's metadata, or `None` if the object doesn't exist.
     pub(super) async fn head(&self, object: &Path) -> RequestResult<Option<ObjectMeta>> {
-        self.request_with_retries("read", || if_found(self.objects().head(object))).await
+        let found = self.request_with_retries("read", || if_found(self.objects().head(object))).await?;
+        Ok(found.inspect(|found| self.detect_versioning(found)))
+    }
+
+    /// Records that the bucket is versioned if an object that was read has a version. The response to a write doesn't
+    /// show this, because Cloudflare R2 reports a version there although it keeps none.
+    fn detect_versioning(&self, object: &ObjectMeta) {
+        // Google Cloud Storage gives every object a generation number, even if versioning is disabled.
+        let may_have_versions = self.backend.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
+        let is_versioned = may_have_versions && object.version.as_ref().is_some_and(|version| version != "null");
+        self.backend.is_versioned.fetch_or(is_versioned, Ordering::Relaxed);
     }
 
     /// Reads a whole object or a byte range of it. Returns `None` if the object doesn't exist.
     pub(super) async fn read(&self, object: &Path, range: Option<Range<u64>>) -> RequestResult<Option<Bytes>> {
-        self.retry_broken_connections(|| self.read_once(object, range.clone())).await
+        self.retry_transient_failures(|| self.read_once(object, range.clone())).await
     }
 
     async fn read_once(&self, object: &Path, range: Option<Range<u64>>) -> RequestResult<Option<Bytes>> {
@@ -138,6 +149,8 @@ impl Store {
         if self.backend.cloud.is_none() {
             return self.wait_for("read", 1, answer.bytes()).await.map(Some);
         }
+
+        self.detect_versioning(&answer.meta);
 
         // A slow link still delivers a chunk occasionally. Abandon a connection that delivers none.
         let stalled =
@@ -151,6 +164,8 @@ impl Store {
         }
     }
 
+    /// Writes a small object. If the store refuses to replace an existing object of the same size, the write counts as
+    /// successful, so an object's name and size must determine its contents.
     pub(super) async fn put(&self, folder: &'static str, name: &str, bytes: impl Into<Bytes>) -> RequestResult<()> {
         let object = path(folder, name);
         let bytes = bytes.into();
@@ -159,19 +174,21 @@ impl Store {
         let put = || self.objects().put(&object, bytes.clone().into());
         let written = match bytes.len() {
             ..=HEDGED_BYTES_MAX => self.request_with_retries("write to", put).await,
-            _ => self.retry_broken_connections(|| self.wait_for("write to", 1, put())).await,
+            _ => self.retry_transient_failures(|| self.wait_for("write to", 1, put())).await,
         };
-        let written = match written {
-            Err(failure) if failure.cause == Cause::BadRequest => {
-                self.put_with_checksum(&object, bytes).await.ok_or(failure)
+        if let Err(failure) = written {
+            let is_stored = match failure.cause {
+                Cause::BadRequest => self.put_with_checksum(&object, bytes).await.is_some(),
+                // The object may come from an earlier command, or from an attempt whose response was lost.
+                Cause::Refused if self.backend.cloud.is_some() => {
+                    matches!(self.head(&object).await, Ok(Some(found)) if found.size == bytes.len() as u64)
+                }
+                _ => false,
+            };
+            if !is_stored {
+                return Err(failure);
             }
-            written => written,
-        }?;
-
-        // Google Cloud Storage gives every object a generation number, even if versioning is disabled.
-        let may_have_versions = self.backend.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
-        let is_versioned = may_have_versions && written.version.is_some_and(|version| version != "null");
-        self.backend.is_versioned.fetch_or(is_versioned, Ordering::Relaxed);
+        }
         self.chown_to_owner(&object).await
     }
 

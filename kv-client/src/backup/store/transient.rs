@@ -1,8 +1,8 @@
-//! Makes `object_store` retry transient errors that have a 4xx status.
+//! Corrects which error responses `object_store` retries. It only considers the status, and retries nearly every 5xx.
 //!
-//! S3 responds with `400 RequestTimeout` if a request body stalls in transit. `object_store` only considers the status,
-//! and wouldn't retry. This is handled in the HTTP layer beneath it, because only there can one part of a multipart
-//! upload be retried on its own.
+//! S3 responds with `400 RequestTimeout` if a request body stalls in transit, which is transient. A full MinIO responds
+//! with 507, which lasts until the store is pruned. Both are handled in the HTTP layer beneath `object_store`, because
+//! only there can one part of a multipart upload be retried on its own.
 
 use object_store::{
     ClientOptions,
@@ -12,6 +12,8 @@ use object_store::{
 };
 use reqwest::StatusCode;
 use tonic::async_trait;
+
+use super::failure::STATUS_PREFIX;
 
 /// S3 error codes for transient failures: the request stalled or was corrupted in transit, conflicted with another
 /// request, or was throttled.
@@ -45,13 +47,21 @@ struct Service(HttpClient);
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.0.execute(request).await?;
-        if !matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::CONFLICT) {
+        if !matches!(
+            response.status(),
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::INSUFFICIENT_STORAGE
+        ) {
             return Ok(response);
         }
 
         let (head, body) = response.into_parts();
         let body = body.bytes().await?;
         let text = String::from_utf8_lossy(&body);
+        if head.status == StatusCode::INSUFFICIENT_STORAGE {
+            // This error kind is never retried.
+            let cause = format!("{STATUS_PREFIX}{}: {text}", head.status);
+            return Err(HttpError::new_boxed(HttpErrorKind::Unknown, cause.into()));
+        }
         if let Some(code) = CODES.iter().find(|code| text.contains(&format!("<Code>{code}</Code>"))) {
             // This error kind means that the request had no effect, so it is retried regardless of its HTTP method.
             let cause = format!("it answers {} ({code})", head.status);

@@ -15,6 +15,7 @@ mod stores;
 mod topics_and_blobs;
 mod undo;
 mod undo_model;
+mod vendors;
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
 //! An in-memory S3 mock on loopback that is just complete enough for small backups. Tests can make it reject requests,
-//! hang or drop connections.
+//! hang or drop connections, and imitate other vendors. It also understands Azure's listings and batches of deletes.
 //!
 //! It doesn't verify request signatures. The [`seaweedfs`](super::seaweedfs) test covers those.
 
@@ -14,6 +14,8 @@ use std::{
 use super::Cluster;
 
 pub(super) const URL: &str = "s3://bucket/kv";
+pub(super) const AZURE_URL: &str = "az://bucket/kv";
+const MODIFIED: &str = "Sat, 01 Jan 2000 00:00:00 GMT";
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Fault {
@@ -21,6 +23,8 @@ pub(super) enum Fault {
     Hang,
     /// Responds with the given HTTP status and S3 error code.
     Respond(&'static str, &'static str),
+    /// Responds with 403 AccessDenied and the given message.
+    RejectWith(&'static str),
     /// Responds to the first N matching requests with the given HTTP status and S3 error code.
     RespondAtFirst(usize, &'static str, &'static str),
     /// Executes the first N matching requests, but closes the connection without responding.
@@ -40,6 +44,10 @@ pub(super) struct Bucket {
     pub(super) is_locked: bool,
     /// Storage quota in bytes. Uploads are rejected while the total size of the objects is at or above the quota.
     pub(super) quota_bytes: Option<usize>,
+    /// Whether objects can be neither deleted nor replaced, as on Google Cloud Storage without delete permission.
+    pub(super) is_write_once: bool,
+    /// Whether the response to a write has a version even if the bucket keeps none, as on Cloudflare R2.
+    pub(super) reports_versions_of_writes: bool,
     /// Names of archived objects, which appear in listings but can't be read.
     pub(super) archived: Vec<String>,
 }
@@ -96,6 +104,18 @@ impl S3 {
     /// Configures the cluster's `kv` commands to use this mock S3 server.
     pub(super) fn serve(&self, cluster: Cluster) -> Cluster {
         Cluster { variables: variables(self.port), ..cluster }
+    }
+
+    /// Configures the cluster's `kv` commands to use this mock as an Azure container, at `AZURE_URL`.
+    pub(super) fn serve_as_azure(&self, cluster: Cluster) -> Cluster {
+        let variables = [
+            ("AZURE_STORAGE_ENDPOINT", &*format!("http://127.0.0.1:{}", self.port)),
+            ("AZURE_ALLOW_HTTP", "true"),
+            ("AZURE_ALLOW_INVALID_CERTIFICATES", "true"),
+            ("AZURE_STORAGE_ACCOUNT_NAME", "tester"),
+            ("AZURE_STORAGE_ACCOUNT_KEY", "onlyfortests"),
+        ];
+        Cluster { variables: variables.map(|(name, value)| (name, value.to_owned())).into(), ..cluster }
     }
 
     /// Injects `fault` into the S3 requests whose request line starts with `request` (for example `PUT files/`). The
@@ -156,11 +176,19 @@ impl S3 {
         let mut body = vec![0; between(&head, "content-length: ", '\r').map_or(0, |bytes| bytes.parse().unwrap())];
         reader.read_exact(&mut body)?;
 
+        // Azure's client sends each delete as the only request of a batch.
+        let is_batch = head.contains("comp=batch");
+        let head = match between(&String::from_utf8_lossy(&body).replace("%2F", "/"), "DELETE /bucket/kv/", ' ') {
+            Some(name) if is_batch => format!("DELETE {name} HTTP/1.1"),
+            _ => head,
+        };
+
         let mut state = self.state.lock().unwrap();
         state.requests.extend(head.lines().next().map(str::to_owned));
         let fault = state.next_fault(&head);
         let (status, body) = match fault {
             Some(Fault::Reject) => error("403 Forbidden", "AccessDenied"),
+            Some(Fault::RejectWith(message)) => error_with("403 Forbidden", "AccessDenied", message),
             Some(Fault::Respond(status, code) | Fault::RespondAtFirst(_, status, code)) => error(status, code),
             Some(Fault::LoseResponse(_)) => {
                 state.apply(&head, body);
@@ -177,7 +205,9 @@ impl S3 {
             Some(Fault::TruncateResponse(_)) | None => state.apply(&head, body),
         };
 
-        let fields = "connection: close\r\netag: \"1\"\r\nlast-modified: Sat, 01 Jan 2000 00:00:00 GMT";
+        let (status, body) = if is_batch { batch_response(&status) } else { (status, body) };
+
+        let fields = format!("connection: close\r\netag: \"1\"\r\nlast-modified: {MODIFIED}");
         write!(stream, "HTTP/1.1 {status}\r\n{fields}\r\ncontent-length: {}\r\n\r\n", body.len())?;
         let is_left_out = head.starts_with("HEAD") || matches!(fault, Some(Fault::TruncateResponse(_)));
         stream.write_all(if is_left_out { &[] } else { &body })
@@ -185,9 +215,19 @@ impl S3 {
 }
 
 fn error(status: &str, code: &str) -> (String, Vec<u8>) {
-    let body =
-        format!("<?xml version=\"1.0\"?>\n<Error><Code>{code}</Code><Message>No.</Message><HostId>7</HostId></Error>");
-    (status.to_owned(), body.into())
+    error_with(status, code, "No.")
+}
+
+fn error_with(status: &str, code: &str, message: &str) -> (String, Vec<u8>) {
+    let fields = format!("<Code>{code}</Code><Message>{message}</Message><HostId>7</HostId>");
+    (status.to_owned(), format!("<?xml version=\"1.0\"?>\n<Error>{fields}</Error>").into())
+}
+
+/// Returns Azure's response to a batch of one request. The batch succeeds, whatever the `status` of that request.
+fn batch_response(status: &str) -> (String, Vec<u8>) {
+    let head = "202 Accepted\r\ncontent-type: multipart/mixed; boundary=batch";
+    let body = format!("--batch\r\ncontent-id: 0\r\n\r\nHTTP/1.1 {status}\r\n\r\n\r\n--batch--\r\n");
+    (head.to_owned(), body.into())
 }
 
 impl State {
@@ -212,14 +252,26 @@ impl State {
         if self.bucket.is_locked && !head.contains("x-amz-checksum-sha256: ") {
             return error("400 Bad Request", "InvalidRequest");
         }
+        if self.bucket.is_write_once && self.objects.contains_key(name) {
+            return error("403 Forbidden", "AccessDenied");
+        }
         let used_bytes: usize = self.objects.values().map(|(_, bytes)| bytes.len()).sum();
         if self.bucket.quota_bytes.is_some_and(|quota| used_bytes >= quota) {
             return error("403 Forbidden", "QuotaExceeded");
         }
 
         self.objects.insert(name.to_owned(), (self.minute, body));
-        let version = if self.bucket.is_locked { "\r\nx-amz-version-id: 7" } else { "" };
-        (format!("200 OK{version}"), Vec::new())
+        (success(self.bucket.is_locked || self.bucket.reports_versions_of_writes), Vec::new())
+    }
+
+    /// Lists a folder in Azure's format. All objects have the same time.
+    fn azure_listing(&self, folder: &str) -> String {
+        let rows = self.objects.iter().filter(|(name, _)| name.starts_with(folder)).map(|(name, (_, bytes))| {
+            let size = format!("<Content-Length>{}</Content-Length>", bytes.len());
+            let properties = format!("{size}<Last-Modified>{MODIFIED}</Last-Modified><Content-Type>a/b</Content-Type>");
+            format!("<Blob><Name>kv/{name}</Name><Properties>{properties}</Properties></Blob>")
+        });
+        format!("<EnumerationResults><Blobs>{}</Blobs></EnumerationResults>", rows.collect::<Vec<_>>().concat())
     }
 
     /// Handles a request to start, continue, complete or abort a multipart upload. Like MinIO, the mock discards an
@@ -252,6 +304,8 @@ impl State {
 
         let text = if head.starts_with("PUT") {
             return self.put(name, head, body);
+        } else if head.starts_with("DELETE") && self.bucket.is_write_once {
+            return error("403 Forbidden", "AccessDenied");
         } else if head.starts_with("DELETE") {
             self.objects.remove(name);
             String::new()
@@ -260,6 +314,8 @@ impl State {
             return error("501 Not Implemented", "NotImplemented");
         } else if head.starts_with("GET") && self.bucket.archived.iter().any(|archived| archived == name) {
             return error("403 Forbidden", "InvalidObjectState");
+        } else if let Some(folder) = between(name, "prefix=kv/", '/').filter(|_| name.contains("comp=list")) {
+            self.azure_listing(folder)
         } else if let Some(folder) = between(name, "prefix=kv/", '/') {
             let rows =
                 self.objects.iter().filter(|(name, _)| name.starts_with(folder)).map(|(name, (minute, bytes))| {
@@ -270,7 +326,9 @@ impl State {
             format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<Vec<_>>().concat())
         } else {
             let Some((_, bytes)) = self.objects.get(name) else { return ("404 Not Found".to_owned(), Vec::new()) };
-            let Some(range) = between(head, "range: bytes=", '\r') else { return ("200 OK".to_owned(), bytes.clone()) };
+            let Some(range) = between(head, "range: bytes=", '\r') else {
+                return (success(self.bucket.is_locked), bytes.clone());
+            };
             let (first, last) = range.split_once('-').unwrap();
             let status = format!("206 Partial Content\r\ncontent-range: bytes {range}/{}", bytes.len());
             return (status, bytes[first.parse().unwrap()..=last.parse().unwrap()].into());
@@ -278,6 +336,11 @@ impl State {
 
         ("200 OK".to_owned(), text.into())
     }
+}
+
+/// Returns the head of a successful response about one object.
+fn success(has_version: bool) -> String {
+    format!("200 OK{}", if has_version { "\r\nx-amz-version-id: 7" } else { "" })
 }
 
 fn between<'a>(text: &'a str, before: &str, after: char) -> Option<&'a str> {
