@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::guard::LockGuard;
 use super::{
     Call,
-    expiry::Renew,
+    expiry::{GetTtl, Renew},
     get::Get,
     watch::{Event, Watch, Watching},
     write::Put,
@@ -44,6 +44,8 @@ pub const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(15);
 
 /// Maximum backoff before a lock contender retries after an error, in milliseconds.
 const BACKOFF_MILLIS_MAX: u64 = 400;
+/// Timeout for reading the time to live of a lock that could not be acquired. The result only improves the error.
+const TTL_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Generates a random id that is unique to one lock contender. Returns `None` if the operating system can't provide
 /// random numbers.
@@ -176,14 +178,15 @@ impl Lock {
             is_uncertain |= error.kind() != ErrorKind::Conflict;
 
             if left().is_zero() {
-                return Err(error);
+                return Err(lock.final_error(error).await);
             }
             let waited = tokio::select! {
                 biased;
-                () = &mut stop => None,
-                waited = timeout(left(), lock.wait_before_retry(&error, &mut watching)) => waited.ok(),
+                () = &mut stop => return Err(error),
+                waited = timeout(left(), lock.wait_before_retry(&error, &mut watching)) => waited,
             };
-            waited.ok_or(error)??;
+            let Ok(waited) = waited else { return Err(lock.final_error(error).await) };
+            waited?;
         }
     }
 
@@ -245,6 +248,18 @@ impl Lock {
     fn already_held_error(&self, conflict: &Error) -> Error {
         let message = format!("the lock {} is held by another client; try again, or wait longer", shown(&self.name));
         Error::not_applied(ErrorKind::Conflict, message).with_current(conflict.current()).with_key(&self.name)
+    }
+
+    /// Returns the error for a contender whose wait has expired after `last`. If the key that blocked it is permanent,
+    /// the error says so, because waiting longer would not help.
+    async fn final_error(&self, last: Error) -> Error {
+        let read = GetTtl::new(self.backend.clone(), &self.name).deadline(TTL_READ_TIMEOUT);
+        if last.kind() != ErrorKind::Conflict || !matches!(read.await, Ok(Some(entry)) if entry.ttl.is_none()) {
+            return last;
+        }
+        let name = shown(&self.name);
+        let message = format!("the key {name} never expires, so it is not a lock; delete it, or choose another name");
+        Error::not_applied(ErrorKind::Conflict, message).with_current(last.current()).with_key(&self.name)
     }
 
     /// Waits before the next attempt to acquire the lock. If `failure` says that someone else holds the lock, waits
