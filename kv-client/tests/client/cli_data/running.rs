@@ -38,6 +38,37 @@ fn a_watch_resumes_after_its_token() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn an_idle_watch_or_subscription_exits_with_its_reader() {
+    use std::io::{BufRead, BufReader};
+
+    use crate::cli_data::{until, words};
+
+    let cluster = Cluster::start();
+    cluster.ok("topic create t");
+    cluster.ok("publish t only");
+    for line in ["watch --key absent --initial", "subscribe t --from start"] {
+        let mut child = cluster.command(&words(line)).spawn().unwrap();
+        BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        until(|| child.try_wait().unwrap().is_some());
+        assert_eq!(child.wait().unwrap().code(), Some(1), "{line}");
+    }
+}
+
+#[test]
+fn only_a_lock_that_can_expire_advises_waiting() {
+    let cluster = Cluster::start();
+    cluster.ok("put permanent free");
+    cluster.ok("put held other --ttl 1h");
+    for wait in ["0", "50ms"] {
+        cluster.kv(&format!("lock held --wait {wait} -- true")).fails(4, "wait longer");
+        let refused = cluster.kv(&format!("lock permanent --wait {wait} -- true"));
+        refused.fails(4, "never expires");
+        assert!(!refused.err.contains("wait"), "{refused:?}");
+    }
+}
+
+#[test]
 fn a_lock_keeps_others_out_and_passes_on_signals_and_the_status() {
     let cluster = Cluster::start();
     let script = "trap 'exit 42' TERM; echo $KV_LOCK_TOKEN; for turn in $(seq 900); do sleep 0.1; done";

@@ -1,12 +1,14 @@
 //! Prints results to standard output, as tables for humans, JSON for programs or raw bytes for pipes.
 
 pub(crate) mod exit;
+pub(crate) mod pipe;
 pub(crate) mod progress;
 pub(crate) mod records;
 
 use std::{
     cell::Cell,
     io::{self, IsTerminal, Write},
+    time::Duration,
 };
 
 use comfy_table::{Table, presets};
@@ -14,6 +16,10 @@ pub(crate) use kv_client::console::shown;
 use serde_json::{Value, json};
 
 use self::exit::Exit;
+
+/// How long to let a pending write to standard output finish once a signal has arrived. The write is not abandoned
+/// immediately, because the reading process may already have received all of its data.
+pub(crate) const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// The output format for command results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -4,7 +4,7 @@
 //! and the output stays blocked for more than a second, a watch resumed from that token repeats the events of the
 //! unfinished write, and misses none.
 
-use std::{pin::pin, time::Duration};
+use std::pin::pin;
 
 use futures_util::FutureExt;
 use kv_client::{
@@ -12,34 +12,20 @@ use kv_client::{
     console::{Told, options::Watch},
 };
 use serde_json::json;
-use tokio::{signal::unix::SignalKind, time::timeout};
+use tokio::time::timeout;
 
-use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
+use crate::output::{Format, LAST_WRITE_MAX, Output, exit::Exit, json_bytes, json_line, pipe::Pipe};
 
 /// Approximate maximum size of one write to standard output, in bytes. Watch events that have already arrived are
 /// batched up to this size.
 const BATCH_BYTES: usize = 64 * 1024;
-/// How long to let a pending write to standard output finish once a signal has arrived. The write is not abandoned
-/// immediately, because the reading process may already have received all of its data.
-const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// Runs `kv watch` until a signal arrives, the cluster rejects the watch or standard output is closed. Keeps retrying
 /// through outages of any length.
 pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
     let mut watching = watch.start(&client).await?;
-    let listen = |kind| {
-        crate::signals::listen(kind).map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))
-    };
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let mut terminate = listen(SignalKind::terminate())?;
     let mut written = watching.token();
-    let signalled = async {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    };
-    let ended = follow(&mut watching, &mut written, watch.keys_only, output, signalled).await;
+    let ended = follow(&mut watching, &mut written, watch.keys_only, output).await;
     let resume = format!("To resume from here, watch the same keys with --after {written}");
     match ended {
         Ok(()) => {
@@ -56,10 +42,10 @@ async fn follow(
     written: &mut WatchToken,
     keys_only: bool,
     output: &Output,
-    signalled: impl Future<Output = ()>,
 ) -> Result<(), Exit> {
     let mut text = Vec::new();
-    let mut signalled = pin!(signalled);
+    let mut signalled = pin!(crate::signals::interrupted());
+    let pipe = Pipe::of_output();
     match output.format {
         Format::Json => json_line(&mut text, &json!({ "event": "started", "token": written.to_string() })),
         Format::Table => eprintln!("watching; press Ctrl-C to stop"),
@@ -73,13 +59,15 @@ async fn follow(
         if !matches!(ready, Some(Some(Ok(_)))) {
             let mut writing = pin!(output.write_chunk(std::mem::take(&mut text)));
             tokio::select! {
-                result = &mut writing => result?,
+                // Polling for the signals first installs their handlers before anything is printed.
+                biased;
                 () = &mut signalled => {
                     if timeout(LAST_WRITE_MAX, writing).await.is_ok_and(|result| result.is_ok()) {
                         *written = watching.token();
                     }
                     return Ok(());
                 }
+                result = &mut writing => result?,
             }
             *written = watching.token();
         }
@@ -89,6 +77,7 @@ async fn follow(
             None => tokio::select! {
                 next = watching.next() => next,
                 () = &mut signalled => return Ok(()),
+                () = pipe.closed() => return Err(Exit::OutputClosed),
             },
         };
         let event = match next {

@@ -7,35 +7,16 @@ pub(crate) mod manage;
 pub(crate) mod publish;
 pub(crate) mod subscribe;
 
-use std::{
-    io::{self, IsTerminal},
-    time::Duration,
-};
+use std::io::{self, IsTerminal};
 
-use futures_util::{StreamExt, stream::BoxStream};
 use kv_client::{Error, admin::format::count, console::topics::message_line, topic_text::time_ms, topics::Message};
-use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::data::lock;
+use super::data::lock::{Signals, listen as signals};
 use crate::{
     input,
-    output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
+    output::{Format, LAST_WRITE_MAX, Output, exit::Exit, json_bytes, json_line, shown},
 };
-
-/// How long to let a pending write to standard output finish once a signal has arrived. The write is not abandoned
-/// immediately, because the reading process may already have received all of its data.
-const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
-
-/// A stream of the signals that ask `kv` to exit. A signal that arrives while the stream is not being polled is
-/// buffered.
-type Signals = BoxStream<'static, Signal>;
-
-fn signals() -> Result<Signals, Exit> {
-    lock::listen()
-        .map(StreamExt::boxed)
-        .map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))
-}
 
 /// Prints a transient error, such as an outage, and returns `Ok`. Any other error is returned to the caller.
 fn tolerate_transient(error: Error) -> Result<(), Error> {

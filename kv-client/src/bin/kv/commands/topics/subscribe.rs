@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{LAST_WRITE_MAX, add_message, signals, tolerate_transient};
-use crate::output::{Format, Output, exit::Exit, json_line};
+use crate::output::{Format, Output, exit::Exit, json_line, pipe::Pipe};
 
 /// Approximate maximum size of one write to standard output, in bytes. Messages that have already arrived are batched
 /// up to this size.
@@ -61,6 +61,7 @@ impl Follower<'_> {
     async fn follow(&mut self) -> Result<(), Exit> {
         let output = self.output;
         let mut signals = signals()?;
+        let pipe = Pipe::of_output();
         match output.format {
             Format::Json => output.line(json!({ "event": "started", "position": self.written.to_string() }))?,
             Format::Table => eprintln!("subscribed; press Ctrl-C to stop"),
@@ -72,6 +73,7 @@ impl Follower<'_> {
                 biased;
                 _ = signals.next() => None,
                 next = self.subscriber.next() => next,
+                () = pipe.closed() => return Err(Exit::OutputClosed),
             };
             let Some(first) = first else { break };
 

@@ -215,8 +215,7 @@ async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path
     let download = bucket.get(name).await?.ok_or_else(absent)?.range(range);
 
     // Handle signals here so that the sink is dropped, which removes its temporary file.
-    let mut signals =
-        lock::listen().map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))?;
+    let mut signals = lock::listen()?;
     let mut sink = tokio::select! {
         opened = Sink::open(file) => opened?,
         _ = signals.next() => return Err(Exit::Failure("interrupted\n    Nothing is written.".to_owned())),

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use kv_client::{Client, ErrorKind, LockGuard, console::options};
 use nix::sys::signal::Signal;
 use tokio::{
@@ -65,7 +65,7 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     let name = shown(lock.options.name.as_encoded_bytes());
     // Install the signal handlers before trying to acquire the lock. A signal that killed `kv` outright could leave the
     // lock held.
-    let mut signals = listen().map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))?;
+    let mut signals = listen()?;
     let guard = acquire(&client, &lock.options, &mut signals).await?;
     let ended = supervise(&lock.command, &guard, &mut signals).await;
     // Releasing the lock also detects a loss that no renewal has noticed yet.
@@ -86,24 +86,25 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     }
 }
 
+/// A stream of the signals that ask `kv` to exit. A signal that arrives while the stream is not being polled is
+/// buffered.
+pub(crate) type Signals = stream::BoxStream<'static, Signal>;
+
 /// Returns a stream of the received signals that should be forwarded to a child command. Signals that `kv` already
 /// ignores, as under `nohup`, get no handler, so that the command ignores them too.
-pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
+pub(crate) fn listen() -> Result<Signals, Exit> {
     let mut signals = stream::SelectAll::new();
     for kind in FORWARDED_SIGNALS.into_iter().filter(|kind| !processes::is_ignored(*kind)) {
-        let mut received = crate::signals::listen(SignalKind::from_raw(kind as i32))?;
+        let mut received = crate::signals::listen(SignalKind::from_raw(kind as i32))
+            .map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))?;
         signals.push(stream::poll_fn(move |context| received.poll_recv(context).map(|_| Some(kind))));
     }
-    Ok(signals.chain(stream::pending()))
+    Ok(signals.chain(stream::pending()).boxed())
 }
 
 /// Waits to acquire the lock, unless a signal arrives first. On the first signal, waits for any acquisition attempt in
 /// flight, and releases the lock if that attempt succeeded. A second signal aborts immediately.
-async fn acquire(
-    client: &Client,
-    options: &options::Lock,
-    signals: &mut (impl Stream<Item = Signal> + Unpin),
-) -> Result<LockGuard, Exit> {
+async fn acquire(client: &Client, options: &options::Lock, signals: &mut Signals) -> Result<LockGuard, Exit> {
     let stop = Notify::new();
     let mut code = None;
     let contender = client.lock(options.name.as_encoded_bytes()).ttl(options.ttl).wait(options.wait);
@@ -119,8 +120,7 @@ async fn acquire(
             taken = &mut taking => return match taken {
                 Ok(guard) => guard.ok_or(Exit::Status(code.unwrap_or(1), None)),
                 Err(error) if error.kind() == ErrorKind::Conflict => {
-                    let advice = "`kv get` of the lock's name shows its holder; --wait allows more time.";
-                    Err(Exit::stopped(error, format!("The command did not run. {advice}")))
+                    Err(Exit::stopped(error, "The command did not run. `kv get` of the lock's name shows who set it."))
                 }
                 Err(error) => Err(Exit::stopped(error, "The command did not run.")),
             },
@@ -133,7 +133,7 @@ async fn acquire(
 async fn supervise(
     command: &[OsString],
     guard: &LockGuard,
-    signals: &mut (impl Stream<Item = Signal> + Unpin),
+    signals: &mut Signals,
 ) -> Result<Option<Termination>, Exit> {
     let failure = |error: io::Error| Exit::Failure(format!("can't wait for the command: {error}"));
     let mut children = signal(SignalKind::child()).map_err(failure)?;

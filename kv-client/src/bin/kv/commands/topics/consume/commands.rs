@@ -14,13 +14,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    Consume,
-    dispatch::{self, Pipe},
-};
+use super::{Consume, dispatch};
 use crate::{
     commands::{data::lock, topics::signals},
-    output::exit::Exit,
+    output::{exit::Exit, pipe::Pipe},
 };
 
 /// How long `kv consume` waits for a cancelled job to finish. This is longer than [`lock::terminate`] takes to kill the

@@ -11,10 +11,10 @@ use kv_client::{
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::{Consume, dispatch::Pipe};
+use super::Consume;
 use crate::{
     commands::topics::{LAST_WRITE_MAX, Signals, add_message, signals, tolerate_transient},
-    output::{Output, exit::Exit},
+    output::{Output, exit::Exit, pipe::Pipe},
 };
 
 /// How long `kv consume` waits for an in-flight fetch of messages when it exits. Any messages that the fetch returns

@@ -1,0 +1,48 @@
+//! Detects whether the process that reads standard output has read everything, or has exited.
+
+use std::{io, os::fd::AsFd, time::Duration};
+
+use rustix::fs::{FileType, fstat};
+use tokio::{io::Interest, net::unix::pipe::Sender, time::timeout};
+
+use super::exit::Exit;
+
+/// Maximum interval between checks of whether the output pipe has been drained.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
+/// Monitors standard output if it is a pipe. This is needed because a write to a pipe succeeds even if the reader, such
+/// as `head`, will never read the data.
+pub(crate) struct Pipe(Option<Sender>);
+
+impl Pipe {
+    pub(crate) fn of_output() -> Self {
+        let is_pipe = fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
+        // Only Linux lets the write end of a pipe query how many bytes are unread.
+        let pipe = (is_pipe && cfg!(target_os = "linux")).then(|| io::stdout().as_fd().try_clone_to_owned());
+        // Nothing is written through this duplicate descriptor. The checked constructor would make the pipe
+        // non-blocking for all of its writers.
+        Self(pipe.and_then(|pipe| pipe.and_then(Sender::from_owned_fd_unchecked).ok()))
+    }
+
+    /// Waits until the reader closes the pipe. Never completes if standard output is not a monitored pipe.
+    pub(crate) async fn closed(&self) {
+        match &self.0 {
+            Some(pipe) => drop(pipe.ready(Interest::ERROR).await),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Waits until the reader has consumed everything written to the pipe. Fails if the reader closes the pipe first.
+    pub(crate) async fn drained(&self) -> Result<(), Exit> {
+        let mut pause = Duration::from_millis(1);
+        let mut is_closed = false;
+        while self.0.as_ref().is_some_and(|pipe| rustix::io::ioctl_fionread(pipe).is_ok_and(|bytes| bytes > 0)) {
+            if is_closed {
+                return Err(Exit::OutputClosed);
+            }
+            is_closed = timeout(pause, self.closed()).await.is_ok();
+            pause = (2 * pause).min(POLL_INTERVAL_MAX);
+        }
+        Ok(())
+    }
+}
