@@ -16,7 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use kv_client::{
     Client, Consistency, KeyEntry, Keys,
     admin::backup_calls::{Nodes, lock},
-    import::{Catalog, Chosen, Import, ImportOptions, TICKETS, is_ticket, may_have_parts},
+    import::{self, Catalog, Chosen, Import, ImportOptions, TICKETS, is_ticket, may_have_parts},
 };
 
 use super::{
@@ -47,12 +47,14 @@ pub struct Selection {
     bytes: Bytes,
     is_one_key: bool,
     only_missing: bool,
+    added_prefix: Option<String>,
 }
 
 impl Selection {
     /// Selects all keys that start with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
-        Self { bytes: Bytes::copy_from_slice(prefix.as_ref()), is_one_key: false, only_missing: false }
+        let bytes = Bytes::copy_from_slice(prefix.as_ref());
+        Self { bytes, is_one_key: false, only_missing: false, added_prefix: None }
     }
 
     /// Selects a single key.
@@ -64,6 +66,13 @@ impl Selection {
     /// absent, so applications can keep writing during the restore.
     pub fn only_missing(self) -> Self {
         Self { only_missing: true, ..self }
+    }
+
+    /// Restores each selected key under a [validated](import::parse_added_prefix) prefix, if there is one. Topics and
+    /// blobs are then skipped.
+    #[doc(hidden)] // Only for `kv`.
+    pub fn with_added_prefix(self, added_prefix: Option<String>) -> Self {
+        Self { added_prefix, ..self }
     }
 
     /// Returns whether `key` is a WebSocket ticket that wasn't explicitly selected.
@@ -176,9 +185,13 @@ impl Verified {
                 has_withheld
                     .fetch_or(batch.iter().any(|entry| selection.excludes_ticket(&entry.key)), Ordering::Relaxed);
                 batch.retain(|entry| compares_keys && !selection.excludes_ticket(&entry.key));
-                compare_batch(client, batch, only_missing, &preview)
+                compare_batch(client, batch, &selection, &preview)
             };
             chosen = self.catalog(shards, keys, compares_keys || may_have_tickets, compare).await?;
+            if selection.added_prefix.is_some() && (chosen.keys() > 0 || !chosen.left_out.is_empty()) {
+                chosen = Chosen::default();
+                chosen.left_out.push(import::PARTS_NOT_PREFIXED.to_owned());
+            }
             chosen.compare(client, only_missing).await?;
         }
 
@@ -232,19 +245,22 @@ impl Verified {
 async fn compare_batch(
     client: &Client,
     batch: Vec<KeyEntry>,
-    only_missing: bool,
+    selection: &Selection,
     preview: &Mutex<Preview>,
 ) -> Result<()> {
     lock(preview).keys += batch.len() as u64;
-    let comparisons = stream::iter(batch).map(|entry| compare(client, entry, only_missing, preview));
+    let comparisons = stream::iter(batch).map(|entry| compare(client, entry, selection, preview));
     comparisons.buffer_unordered(CONCURRENT_GETS_MAX).try_collect().await
 }
 
-async fn compare(client: &Client, entry: KeyEntry, only_missing: bool, preview: &Mutex<Preview>) -> Result<()> {
+async fn compare(client: &Client, mut entry: KeyEntry, selection: &Selection, preview: &Mutex<Preview>) -> Result<()> {
+    if let Some(prefix) = &selection.added_prefix {
+        entry.key = import::add_prefix(prefix, &entry.key)?;
+    }
     let present = client.get(&entry.key).consistency(Consistency::Linearizable).await?;
     match present {
         None => lock(preview).missing += 1,
-        Some(_) if only_missing => {}
+        Some(_) if selection.only_missing => {}
         Some(present) if present.value != entry.value => lock(preview).record_overwritten(entry.key),
         Some(_) => {
             let has_ttl =
@@ -296,6 +312,7 @@ impl Plan {
             only_missing: selection.only_missing,
             has_whole_partitions: true,
             deadline: Some(nodes.patience),
+            added_prefix: selection.added_prefix.clone(),
         };
         let import = Import::new(client, options);
         verified.store.tracker.begin("restoring", verified.backup.stored_bytes);

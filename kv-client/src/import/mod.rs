@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -30,7 +30,7 @@ use crate::{
         import::{BlobImportOutcome, BlobKey, BucketImport},
     },
     model::{
-        error::{ErrorKind, Result},
+        error::{self, Error, ErrorKind, Result},
         poison::lock,
         types::Durability,
     },
@@ -56,6 +56,32 @@ pub fn may_have_parts(prefix: &[u8]) -> bool {
     [TOPICS, BLOBS].map(str::as_bytes).iter().any(|parts| parts.starts_with(prefix) || prefix.starts_with(parts))
 }
 
+/// The message for the topics and blobs of an import or restore that adds a prefix.
+pub const PARTS_NOT_PREFIXED: &str = "topics and blobs are left out, since they only work under their own keys; to \
+    copy them, select only topics/ or blobs/, and leave out --add-prefix";
+
+/// Validates a prefix to put before every key. It must not change a key's hash tag, or turn a key into a record of a
+/// topic, blob or ticket.
+pub fn parse_added_prefix(text: &str) -> std::result::Result<String, &'static str> {
+    let bytes = text.as_bytes();
+    let is_reserved = may_have_parts(bytes) || bytes.starts_with(TICKETS) || TICKETS.starts_with(bytes);
+    match text {
+        "" => Err("it is empty; to keep the keys' names, leave the option out"),
+        _ if text.contains('{') => Err("a { would change the keys' hash tags; choose a prefix without one"),
+        _ if is_reserved => Err("it overlaps topics/, blobs/ or tickets/, which kv reserves; choose another prefix"),
+        _ => Ok(text.to_owned()),
+    }
+}
+
+/// Returns `key` with `prefix` before it. Fails with `Invalid` if the result is too long for a key.
+pub fn add_prefix(prefix: &str, key: &[u8]) -> Result<Bytes> {
+    if prefix.len() + key.len() > kv_core::types::KEY_BYTES_MAX {
+        let message = format!("with the prefix, the key {} is too long; choose a shorter prefix", error::shown(key));
+        return Err(Error::not_applied(ErrorKind::Invalid, message));
+    }
+    Ok([prefix.as_bytes(), key].concat().into())
+}
+
 /// An import in progress. Until it finishes, it holds a few hundred bytes of memory per blob and per topic partition,
 /// and a few dozen bytes per delayed message.
 #[derive(Debug)]
@@ -65,10 +91,11 @@ pub struct Import {
     topics: Mutex<BTreeMap<Name, Arc<TopicImport>>>,
     buckets: Mutex<BTreeMap<String, Arc<BucketImport>>>,
     written: AtomicU64,
+    has_skipped_parts: AtomicBool,
 }
 
 /// Options that control how an import writes its entries.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ImportOptions {
     /// Whether to skip keys and blobs that already exist in the cluster, instead of overwriting them. Existing topics
     /// are never overwritten, regardless of this setting.
@@ -78,6 +105,8 @@ pub struct ImportOptions {
     pub has_whole_partitions: bool,
     /// Timeout for each put, or `None` to use the client's deadline.
     pub deadline: Option<Duration>,
+    /// A [valid prefix](parse_added_prefix) to put before every key. Topics and blobs are then skipped.
+    pub added_prefix: Option<String>,
 }
 
 /// The result of an import.
@@ -92,15 +121,19 @@ pub struct Imported {
 impl Import {
     /// Starts an import that writes through `client`.
     pub fn new(client: &Client, options: ImportOptions) -> Self {
-        let client = client.clone();
-        Self { client, options, topics: Mutex::default(), buckets: Mutex::default(), written: AtomicU64::new(0) }
+        let (topics, buckets, written, has_skipped_parts) = Default::default();
+        Self { client: client.clone(), options, topics, buckets, written, has_skipped_parts }
     }
 
     /// Imports one entry using a synchronous write. An entry that [belongs to a topic or blob](is_part) only takes
     /// effect after [`Self::finish`]. This method can be called concurrently.
     pub async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<()> {
         // Topic and blob keys are rare and their futures are large, so those futures are boxed.
-        let has_written = if let Some((name, role)) = TopicKey::of(&key, &value) {
+        let has_written = if let Some(prefix) = &self.options.added_prefix {
+            let is_part = is_part(&key, &value);
+            self.has_skipped_parts.fetch_or(is_part, Ordering::Relaxed);
+            !is_part && self.put_plain(&add_prefix(prefix, &key)?, value, ttl).await?
+        } else if let Some((name, role)) = TopicKey::of(&key, &value) {
             let topic = self.topic(name);
             Box::pin(topic.put(role, &key, value, ttl)).await.map(|()| false)?
         } else if let Some((name, role)) = BlobKey::of(&key, &value) {
@@ -134,6 +167,7 @@ impl Import {
     /// finished first.
     pub async fn finish(&self) -> Result<Imported> {
         let mut imported = Imported { written: self.written.load(Ordering::Relaxed), left_out: Vec::new() };
+        imported.left_out.extend(self.has_skipped_parts.load(Ordering::Relaxed).then(|| PARTS_NOT_PREFIXED.to_owned()));
 
         let topics = std::mem::take(&mut *lock(&self.topics));
         for (name, topic) in topics {

@@ -4,6 +4,7 @@
 //! No test sleeps for a fixed time. Each waits for an output line or a condition, with a timeout that only a broken
 //! build should hit.
 
+mod added_prefix;
 mod arguments;
 mod backups;
 mod blobs;

@@ -22,7 +22,7 @@ pub(super) const BACKUP: Groups = &[
 ];
 
 pub(super) const RESTORE: Groups =
-    &[("What to restore", &["at", "prefix", "key", "only_missing", "skip_damaged", "with_users"])];
+    &[("What to restore", &["at", "prefix", "key", "only_missing", "add_prefix", "skip_damaged", "with_users"])];
 
 pub(super) const UNDO: Groups = &[("What to undo", &["prefix", "from", "to", "skip_changed"])];
 

@@ -5,7 +5,7 @@ use std::{
     io::{self, IsTerminal},
 };
 
-use kv_client::{Client, console::counted};
+use kv_client::{Client, console::counted, import::parse_added_prefix};
 use serde_json::json;
 
 use super::{
@@ -43,6 +43,9 @@ pub(crate) struct Restore {
     /// Without --prefix or --key, this restores every missing key.
     #[arg(long)]
     only_missing: bool,
+    /// Put this prefix before every key, to restore a copy into a live cluster; topics and blobs are then skipped
+    #[arg(long, value_name = "PREFIX", value_parser = parse_added_prefix, conflicts_with = "with_users")]
+    add_prefix: Option<String>,
     /// Verify the backup and show what would be written, without writing anything
     #[arg(long)]
     dry_run: bool,
@@ -63,6 +66,7 @@ pub(crate) struct Restore {
     yes: bool,
     /// Abandon an interrupted restore, and start serving the keys restored so far
     #[arg(long, conflicts_with_all = ["at", "prefix", "key", "only_missing", "dry_run", "skip_damaged", "with_users"])]
+    #[arg(conflicts_with = "add_prefix")]
     cancel: bool,
     #[command(flatten)]
     timeout: StoreTimeout,
@@ -74,9 +78,10 @@ impl Restore {
         let selection = match (&self.key, &self.prefix) {
             (Some(key), _) => Selection::key(key.as_encoded_bytes()),
             (_, Some(prefix)) => Selection::prefix(prefix.as_encoded_bytes()),
-            _ if self.only_missing => Selection::prefix(""),
+            _ if self.only_missing || self.add_prefix.is_some() => Selection::prefix(""),
             _ => return None,
         };
+        let selection = selection.with_added_prefix(self.add_prefix.clone());
         Some(if self.only_missing { selection.only_missing() } else { selection })
     }
 }
@@ -194,6 +199,9 @@ impl PreparedRestore {
             return Ok(());
         }
         Err(Error::Invalid(match self.left_out().is_empty() {
+            true if args.prefix.as_ref().is_some_and(|prefix| prefix.as_encoded_bytes().contains(&b'*')) => {
+                "the backup has no key with this prefix; remove the *".to_owned()
+            }
             true => {
                 let advice =
                     "if it was taken after they were lost, choose an earlier one of `kv backup list` with --at";

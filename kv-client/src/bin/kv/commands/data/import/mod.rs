@@ -80,6 +80,9 @@ pub(crate) struct Import {
     /// skipped and kv exits with status 4
     #[arg(long, value_name = "CHOICE", value_parser = ["include", "skip"])]
     tickets: Option<String>,
+    /// Put this prefix before every key. Topics and blobs are then skipped, and kv exits with status 4
+    #[arg(long, value_name = "PREFIX", value_parser = import::parse_added_prefix)]
+    add_prefix: Option<String>,
     #[command(flatten)]
     dump: DumpOptions,
 }
@@ -126,11 +129,15 @@ pub(crate) fn open(import: &Import) -> Result<Source, Exit> {
     let unreadable = |error| Exit::Failure(format!("{name}: {error}"));
     let begin = file.stream_position().map_err(unreadable)?;
     let bar = progress::bar("checking", None);
-    let count = |_| {
+    let mut too_long = None;
+    let count = |entry: Entry| {
         bar.inc(1);
-        true
+        let error = import.add_prefix.as_ref().and_then(|prefix| import::add_prefix(prefix, &entry.key).err());
+        too_long = error.map(|error| InputError { line: entry.line, cause: error.message().to_owned() });
+        too_long.is_none()
     };
-    entries::read(&file, import.from_line, import.dump, count).map_err(|InputError { line, cause }| {
+    let read = entries::read(&file, import.from_line, import.dump, count);
+    too_long.map_or(read, Err).map_err(|InputError { line, cause }| {
         Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written."))
     })?;
     file.seek(SeekFrom::Start(begin)).map_err(unreadable)?;
@@ -174,7 +181,8 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
 
     let bar = progress::bar("importing", total);
     let mut next_line = import.from_line;
-    let written = write(&client, read, import.parallel.into(), &mut next_line, &bar, signals::interrupted()).await;
+    let writer = import::Import::new(&client, ImportOptions { added_prefix: import.add_prefix, ..Default::default() });
+    let written = write(&writer, read, import.parallel.into(), &mut next_line, &bar, signals::interrupted()).await;
     let imported = bar.position();
     bar.finish_and_clear();
 
@@ -245,14 +253,13 @@ fn print_result(Imported { written, mut left_out }: Imported, report: Report, ou
 /// flight, so that none of them can land after the writes of a later import. On return, all lines before `next_line`
 /// are written.
 async fn write(
-    client: &Client,
+    import: &import::Import,
     mut read: mpsc::Receiver<Result<QueuedEntry, InputError>>,
     parallel: usize,
     next_line: &mut u64,
     bar: &ProgressBar,
     interrupted: impl Future<Output = ()>,
 ) -> Result<Imported, StopReason> {
-    let import = &import::Import::new(client, ImportOptions::default());
     let mut interrupted = pin!(interrupted);
     let mut writes = FuturesOrdered::new();
     let mut keys = HashSet::new();
@@ -342,7 +349,8 @@ mod tests {
         }
         drop(sender);
         let mut next_line = from_line;
-        let written = write(client, read, 4, &mut next_line, &ProgressBar::hidden(), std::future::pending()).await;
+        let writer = import::Import::new(client, ImportOptions::default());
+        let written = write(&writer, read, 4, &mut next_line, &ProgressBar::hidden(), std::future::pending()).await;
         (next_line, written)
     }
 
