@@ -172,8 +172,13 @@ impl Store {
         let place = match address {
             Address::Directory(path) => {
                 let tracker_of_thread = tracker.clone();
-                let opening = move || open_directory(&path, may_create, &tracker_of_thread);
-                tracker.run(async { Ok(on_disk(&format!("open {url}"), timeout, opening).await?) }).await?
+                let opening = move || {
+                    (!path.is_file()).then(|| open_directory(&path, may_create, &tracker_of_thread)).transpose()
+                };
+                let opened =
+                    tracker.run(async { Ok(on_disk(&format!("open {url}"), timeout, opening).await?) }).await?;
+                let advice = "name the directory that `kv backup` wrote to; for an export, use `kv import`";
+                opened.ok_or_else(|| Error::Invalid(format!("{url} is a file, and not a backup store; {advice}")))?
             }
             Address::Cloud(vendor, url) => {
                 let cloud = Cloud::new(vendor, url, std::env::vars_os().collect(), settings, timeout)?;

@@ -1,4 +1,4 @@
-//! Tests `kv import` with etcd dumps.
+//! Tests `kv import` with etcd dumps, and with files that it must reject.
 
 use std::fs;
 
@@ -128,4 +128,26 @@ fn keys_that_kv_can_not_store_are_named_and_stop_no_others() {
     for words in ["\"large\" is left out", "4097 bytes", "or value: 2 keys", "1 key under kv's own", "written: 1 key"] {
         ran.fails(4, words);
     }
+}
+
+#[test]
+fn the_files_of_other_stores_and_commands_get_advice_that_fits() {
+    let cluster = Cluster::start();
+    let consul = r#"[{"key": "app/colour", "flags": 0, "value": "cmVkIQ=="}]"#;
+    from_pipe(&cluster, consul, "").fails(2, "{key, value64: .value}");
+    from_file(&cluster, r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"MQ=="}]"#, "").fails(2, "Consul");
+    for redis in ["REDIS0011\u{fa}\tredis-ver", "*2\r\n$6\r\nSELECT\r\n"] {
+        from_file(&cluster, redis, "").fails(2, "copy_from_redis.py");
+    }
+    assert_eq!(cluster.ok("export"), "");
+
+    let export = cluster.path("export.jsonl");
+    fs::write(&export, UNLEASED).unwrap();
+    for line in [format!("restore {export}"), format!("backup list file://{export}")] {
+        cluster.kv(&line).fails(2, "use `kv import`");
+    }
+
+    from_pipe(&cluster, &consul.replace(r#""flags": 0,"#, ""), "").fails(0, "etcd or Consul");
+    from_pipe(&cluster, r#"{"key":"app/colour","value64":"cmVkIQ=="}"#, "").ok();
+    assert_eq!(cluster.ok("get app/colour"), "red!");
 }

@@ -86,6 +86,9 @@ pub(crate) const NO_VALUE: &str = "the value is missing; write \"value\" or \"va
 /// triggers this error.
 pub(crate) const INCOMPLETE: &str = "the export failed here, so it is incomplete; export again, and import all of it";
 
+const FROM_CONSUL: &str = "this looks like an entry from Consul, whose values are base64; convert the output of \
+    `consul kv export` with `jq '.[] | {key, value64: .value}'`";
+
 /// Converts an entry to the JSON object that `kv export` prints for it.
 pub(crate) fn of_entry(entry: &KeyEntry) -> Value {
     let mut object = json!({});
@@ -109,6 +112,8 @@ pub(crate) fn cause(error: &serde_json::Error) -> String {
     let cause = match cause.split_once(", expected one of") {
         // Explain this marker. A user who mistook it for a typo would delete the line and import a partial snapshot.
         Some(("unknown field `incomplete`", _)) => INCOMPLETE.to_owned(),
+        // A user who only removed the field would store the base64 text instead of the values.
+        Some(("unknown field `flags`" | "unknown field `LockIndex`", _)) => FROM_CONSUL.to_owned(),
         Some((unknown, _)) => format!("{unknown}; an entry has key or key64, value or value64, and ttl_ms"),
         None if error.is_eof() => "the JSON ends too early".to_owned(),
         None if cause == "expected value" => "this is not a JSON value; put text in double quotes".to_owned(),

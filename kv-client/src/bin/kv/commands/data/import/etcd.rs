@@ -116,8 +116,8 @@ pub(super) struct Dump {
     buffered_bytes: usize,
     is_limited: bool,
     /// Whether some entry in kv's export format has a key or value that ends in base64 padding. Such an entry may
-    /// really come from an etcd dump that was reduced to its `key` and `value` fields. The import warns about this if
-    /// all entries in that format are valid base64.
+    /// really come from an etcd or Consul dump that was reduced to its `key` and `value` fields. The import warns
+    /// about this if all values in that format are valid base64.
     has_padded_entry: bool,
     has_plain_entry: bool,
     leased: u64,
@@ -218,14 +218,13 @@ impl Dump {
     }
 
     /// Records whether an entry in kv's export format looks base64-encoded. Such an entry may really come from an etcd
-    /// dump that was reduced to its `key` and `value` fields, which has the same structure.
+    /// or Consul dump that was reduced to its `key` and `value` fields, which has the same structure.
     ///
     /// Fails if the entry follows an etcd dump that had only empty values.
     pub(super) fn inspect_native_entry(&mut self, entry: &Entry) -> Result<(), InputError> {
         if !self.has_plain_entry {
-            let texts = [&entry.key, &entry.value];
-            self.has_plain_entry = texts.iter().any(|text| STANDARD.decode(text).is_err());
-            self.has_padded_entry |= texts.iter().any(|text| text.ends_with(b"="));
+            self.has_plain_entry = STANDARD.decode(&entry.value).is_err();
+            self.has_padded_entry |= entry.key.ends_with(b"=") || entry.value.ends_with(b"=");
         }
 
         // The entry must not be written ahead of keys that are still buffered.
@@ -284,8 +283,8 @@ impl Dump {
         }
 
         if self.has_padded_entry && !self.has_plain_entry {
-            let note = "all keys and values look like base64, and are stored as that text; if they come from etcd, delete \
-                        them, and import the dump with all its fields";
+            let note = "all values look like base64, and are stored as that text; if they come from etcd or Consul, \
+                        delete the keys, and import the dump with all its fields";
             notes.push(note.to_owned());
         }
 
@@ -298,7 +297,7 @@ impl Dump {
         if self.reserved > 0 {
             let keys = counted(self.reserved);
             let prefixes = RESERVED_PREFIXES.join(", ");
-            notes.push(format!("the dump has {keys} under kv's own prefixes ({prefixes}); move such keys elsewhere"));
+            notes.push(format!("the dump has {keys} under kv's own prefixes ({prefixes}); --add-prefix avoids them"));
         }
         Report { leased: self.leased, left_out, notes }
     }

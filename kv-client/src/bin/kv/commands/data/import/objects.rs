@@ -19,6 +19,8 @@ use super::text::Text;
 const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The Unicode byte order mark. It can appear in the middle of the input if several files were concatenated.
 const BYTE_ORDER_MARK: char = '\u{feff}';
+const NOT_AN_OBJECT: &str = "this is not a JSON object; write entries such as {\"key\":\"a\",\"value\":\"1\"}. From \
+    etcd, dump with `etcdctl get -w json`. Instead of a Redis or Valkey dump, use the manual's copy_from_redis.py";
 const ENDS_EARLY: &str = "the JSON ends too early";
 const INPUT_ENDS_EARLY: &str =
     "the JSON ends too early; if this is an export, it is incomplete: export again, and import all of it";
@@ -208,10 +210,7 @@ impl<R: Read> Objects<R> {
             (Err(cause), _) => cause,
             (Ok(_), Some(line)) if line < self.line => format!("trailing characters in line {}", self.line),
             (Ok(_), Some(_)) => format!("column {column}: trailing characters"),
-            (Ok(_), None) => {
-                r#"this is not a JSON object; write entries such as {"key":"a","value":"1"}, or give etcdctl -w json"#
-                    .to_owned()
-            }
+            (Ok(_), None) => NOT_AN_OBJECT.to_owned(),
         };
         Err(InputError { line: behind.unwrap_or(self.line), cause })
     }
