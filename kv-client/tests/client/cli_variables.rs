@@ -1,5 +1,5 @@
 //! Tests that the environment variables of `kv` tolerate the whitespace, quotes and invisible characters introduced by
-//! env files or by copy and paste.
+//! env files or by copy and paste, and that they are checked as strictly as flags.
 
 use crate::{cli::run, fake::Cluster};
 
@@ -43,4 +43,50 @@ fn a_format_may_have_any_case_and_a_wrong_one_gets_the_choices() {
 
     assert!(get("JSON").stdout.starts_with(b"{"));
     assert!(String::from_utf8_lossy(&get("yaml").stderr).contains("table, json, raw"));
+}
+
+#[test]
+fn an_empty_variable_counts_as_unset() {
+    let cluster = Cluster::start(1);
+    cluster.store.lock().write("a", "1");
+    let directory = tempfile::tempdir().unwrap();
+    let contexts = directory.path().join("contexts.toml").display().to_string();
+    run(&[("KV_CONTEXTS", &contexts)], &["context", "add", "one", &cluster.url()], b"");
+
+    for empty in ["", "\"\"\r"] {
+        let mut variables = vec![("KV_CONTEXTS", &*contexts), ("KV_CONTEXT", "one")];
+        variables.extend(["KV_ENDPOINTS", "KV_OUTPUT", "KV_TIMEOUT", "KV_CONNECT_TIMEOUT"].map(|name| (name, empty)));
+        let get = run(&variables, &["get", "a"], b"");
+        assert_eq!(get.stdout, b"1", "{get:?}");
+    }
+}
+
+#[test]
+fn an_error_names_the_variable_or_the_flag_that_caused_it() {
+    let cluster = Cluster::start(1);
+    let url = cluster.url();
+    for (variable, line, cause) in [
+        (("KV_TIMEOUT", "soon"), "get a", "'soon' for 'KV_TIMEOUT'"),
+        (("KV_TIMEOUT", "5s"), "get a --timeout soon", "'soon' for '--timeout"),
+        (("KV_OUTPUT", "yaml"), "node list", "'yaml' for 'KV_OUTPUT'"),
+        (("KV_PEER", "two"), "node can-stop", "'two' for 'KV_PEER'"),
+        (("KV_ENDPOINTS", &format!("{url}?colour=red")), "get a", "KV_ENDPOINTS"),
+        (("KV_CONTEXT", "one"), "get a", "KV_ENDPOINTS, KV_CONTEXT"),
+        (("KV_ENDPOINT", &url), "get a", "KV_ENDPOINT is not a setting; rename it to KV_ENDPOINTS"),
+        (("KV_TIME_OUT", "5s"), "get a", "rename it to KV_TIMEOUT"),
+    ] {
+        let ran = run(&[("KV_ENDPOINTS", &url), variable], &Vec::from_iter(line.split(' ')), b"");
+        assert_eq!(ran.status.code(), Some(2), "{variable:?}: {ran:?}");
+        assert!(String::from_utf8_lossy(&ran.stderr).contains(cause), "{variable:?}: {ran:?}");
+    }
+}
+
+#[test]
+fn the_variables_of_scripts_nodes_and_kubernetes_are_tolerated() {
+    let cluster = Cluster::start(1);
+    cluster.store.lock().write("a", "1");
+    let url = cluster.url();
+    let others = ["KV_ENDPOINT", "KV_TIMEOUT2", "KV_PORT", "KV_SERVICE_HOST", "KV_CLUSTERID", "KV_LOCK_TOKEN"];
+    let get = run(&others.map(|name| (name, "1")), &["get", "a", "--endpoints", &url], b"");
+    assert_eq!(get.stdout, b"1", "{get:?}");
 }

@@ -22,8 +22,8 @@ pub(crate) struct BoundMember {
 }
 
 impl BoundMember {
-    fn new(number: u16, mut config: Config) -> Result<Self, Failure> {
-        let listeners = Listeners::bind(&config)?;
+    fn new(number: u16, mut config: Config, is_check: bool) -> Result<Self, Failure> {
+        let listeners = Listeners::bind_or_check(&config, is_check)?;
         config.peer_address = advertised_address(config.own_address(), config.peer_listen.as_deref(), &listeners.peer)
             .or(config.peer_address);
         config.client_address =
@@ -35,7 +35,9 @@ impl BoundMember {
 
 /// Binds the ports of the nodes that this server process runs. These are nodes 1 to `count` of the process, plus any
 /// higher-numbered node whose data directory exists, since that node may still hold replicas.
-pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>, Failure> {
+///
+/// With `is_check`, binds any free ports instead of the configured ones.
+pub(crate) fn bind_members(host: Config, count: u16, is_check: bool) -> Result<Vec<BoundMember>, Failure> {
     host.check()?;
     if !(1..=HOST_MEMBERS_MAX).contains(&count) {
         return Err(config_error(format!("the number of members is {count}; it must be 1 to {HOST_MEMBERS_MAX}")));
@@ -43,9 +45,9 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
     let stored = stored_members(&host.data)?;
     let extra_members: Vec<_> = (2..=count).chain(stored.into_iter().filter(|number| *number > count)).collect();
     let first = divide_memory(host, 1 + extra_members.len())?;
-    let mut members = vec![BoundMember::new(1, first)?];
+    let mut members = vec![BoundMember::new(1, first, is_check)?];
     for number in extra_members {
-        let bound = BoundMember::new(number, extra_member_config(&members[0].config, number)?);
+        let bound = BoundMember::new(number, extra_member_config(&members[0].config, number)?, is_check);
         members.push(bound.map_err(|failure| Failure {
             message: format!("member {number} uses the first member's ports plus {}: {failure}", number - 1),
             ..failure
@@ -128,7 +130,7 @@ mod tests {
         assert_eq!((third.check(), third.memory_bytes, third.data), (Ok(()), Some(1 << 30), "data/member-3".into()));
         assert!(divide_memory(host.clone(), 25).is_err());
         assert!(shift_port("a:65535", 1).is_err());
-        assert!([0, 65].into_iter().all(|count| bind_members(host.clone(), count).is_err()));
+        assert!([0, 65].into_iter().all(|count| bind_members(host.clone(), count, false).is_err()));
     }
 
     #[test]

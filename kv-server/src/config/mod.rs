@@ -462,9 +462,18 @@ impl Listeners {
     /// Fails if an address is invalid or in use, or if other machines could reach it without TLS and `insecure` is not
     /// set.
     pub fn bind(config: &Config) -> Result<Self, Failure> {
+        Self::bind_or_check(config, false)
+    }
+
+    /// Binds the configured addresses, or with `is_check` any free ports of their hosts, because a running node
+    /// may be using the configured ports.
+    fn bind_or_check(config: &Config, is_check: bool) -> Result<Self, Failure> {
         let may_be_public = config.insecure || config.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
         let bind = |port: &str, address: &str| {
-            let listener = listener::bind(port, address, may_be_public)?;
+            let host = address.rsplit_once(':').filter(|(_, number)| is_check && number.parse::<u16>().is_ok());
+            let target = host.map_or_else(|| address.to_owned(), |(host, _)| format!("{host}:0"));
+            let listener = listener::bind(port, &target, may_be_public)
+                .map_err(|failure| Failure { message: failure.message.replace(&target, address), ..failure })?;
             if let Some(local) = listener.local_addr().ok().filter(|local| is_unexpected_loopback(address, *local)) {
                 tracing::warn!(
                     port, address, %local,

@@ -29,7 +29,7 @@ impl Host {
     /// # Errors
     /// Fails if the configuration is invalid, an address can't be bound, or a data directory can't be used.
     pub fn start(config: Config, members: u16) -> Result<Self, Failure> {
-        let bound = bind_members(config, members)?;
+        let bound = bind_members(config, members, false)?;
         let places = HostSlot::new(bound.len());
         let mut members = Vec::new();
         for (index, BoundMember { number, config, listeners }) in bound.into_iter().enumerate() {
@@ -47,6 +47,16 @@ impl Host {
             }
         }
         Ok(Self { members })
+    }
+
+    /// Runs the checks that [`Self::start`] makes before it opens a data directory. This writes nothing and leaves the
+    /// configured ports alone, so the host may be running.
+    ///
+    /// # Errors
+    /// Fails if the configuration, an address or a TLS file is invalid, or the data directory's disk is not mounted.
+    pub fn check(config: Config, members: u16) -> Result<(), Failure> {
+        let bound = bind_members(config, members, true)?;
+        bound.iter().try_for_each(|member| Server::check_before_writing(&member.config).map(drop))
     }
 
     /// Returns the host's first member, which serves the HTTP port.

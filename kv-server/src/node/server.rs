@@ -105,12 +105,26 @@ impl Server {
         Self::start_in(HostSlot::new(1), config, listeners)
     }
 
-    /// Starts the node on listeners that are already bound, in the given slot of a process that may run several nodes.
-    pub(super) fn start_in(host: HostSlot<Shared>, mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
+    /// Makes the checks of a start that change nothing on disk, and returns the node's loaded TLS files.
+    pub(super) fn check_before_writing(config: &Config) -> Result<Option<Arc<NodeTls>>, Failure> {
         config.check()?;
-        let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
         let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
+
+        if !exists(&config.data.join(IDENTITY_PATH))?
+            && let Some(missing) = missing_mount(&config.data)
+        {
+            let message =
+                format!("{} holds no node, and {missing}; mount it, or remove that entry", shown_path(&config.data));
+            return Err(Failure::new(Trouble::Disk, message));
+        }
+        Ok(tls)
+    }
+
+    /// Starts the node on listeners that are already bound, in the given slot of a process that may run several nodes.
+    pub(super) fn start_in(host: HostSlot<Shared>, mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
+        let tls = Self::check_before_writing(&config)?;
+        let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
 
         // The directory is locked before anything reads it, and stays locked until the last thread exits.
         let mut directory = open_directory(&mut config)?;
@@ -370,14 +384,6 @@ fn node_opener(
 /// Opens and validates the data directory. If `--peers` is set, also updates `config` to either bootstrap or join a
 /// cluster, depending on whether the directory already belongs to one.
 fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
-    if !exists(&config.data.join(IDENTITY_PATH))?
-        && let Some(missing) = missing_mount(&config.data)
-    {
-        let message =
-            format!("{} holds no node, and {missing}; mount it, or remove that entry", shown_path(&config.data));
-        return Err(Failure::new(Trouble::Disk, message));
-    }
-
     let mut directory = DataDirectory::open_to_serve(&config.data, config.node, config.members.is_empty())?;
     // A mistyped address may have caused an initial member to send a join request.
     if config.peer_address.as_ref().is_some_and(|own| config.peers.contains(own)) {

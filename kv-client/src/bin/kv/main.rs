@@ -27,10 +27,8 @@ mod options;
 mod output;
 mod signals;
 
-use std::ffi::OsString;
-
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use kv_client::{Keys, console::check_paths, text::arguments_have_controls};
+use kv_client::{console::variables, text::arguments_have_controls};
 // This crate has no code. It only gives the dependencies the features that all of kv's builds share.
 use kv_features as _;
 
@@ -45,9 +43,9 @@ use commands::{
 use output::{Output, exit::Exit};
 
 fn main() -> std::process::ExitCode {
-    let matches = match Args::command()
-        .try_get_matches_from(args::dashed_values::normalize_arguments(&Args::command(), std::env::args_os()))
-    {
+    let command = Args::command();
+    let arguments = args::dashed_values::normalize_arguments(&command, std::env::args_os());
+    let matches = match variables::parse(&command, arguments) {
         Ok(matches) => matches,
         Err(error) if context::shows_token(&error.to_string()) => return context::token_as_argument().report(),
         Err(error) if error.use_stderr() && arguments_have_controls() => {
@@ -74,21 +72,15 @@ fn main() -> std::process::ExitCode {
 }
 
 async fn run(matches: &ArgMatches) -> Result<(), Exit> {
-    check_paths(matches).map_err(Exit::Usage)?;
     args::dashed_values::check_dash(matches, &Vec::from_iter(std::env::args_os())).map_err(Exit::Usage)?;
 
     let mut args = Args::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     if !matches!(args.command, Command::Context(_) | Command::Completion { .. } | Command::Man { .. }) {
-        context::resolve(&mut args.common, matches)?;
+        context::resolve(&mut args.common, matches).map_err(|exit| {
+            Exit::Status(exit.code(), exit.message().map(|text| variables::explain(&text, &Args::command(), matches)))
+        })?;
     }
-
-    if let Some(("del" | "export", command)) = matches.subcommand()
-        && let Some(prefix) = command.get_one::<OsString>("prefix").map(|prefix| prefix.as_encoded_bytes())
-        && prefix.ends_with(b"*")
-        && args.common.connect().await?.count(Keys::prefix(prefix)).await?.keys == 0
-    {
-        return Err(Exit::Usage("no key has this prefix, in which * is not a wildcard; remove the *".to_owned()));
-    }
+    args::patterns::check(&args.common, matches).await?;
 
     let output = Output::new(args.common.output);
     match args.command {

@@ -5,6 +5,7 @@ pub mod help;
 pub mod options;
 pub mod statement;
 pub mod topics;
+pub mod variables;
 pub mod words;
 
 use std::{path::PathBuf, time::Duration};

@@ -91,12 +91,22 @@ fn part_of_a_topic_or_blob_can_not_be_changed() {
 }
 
 #[test]
-fn a_prefix_that_ends_with_a_star_must_match_a_key() {
+fn a_star_in_a_prefix_is_pointed_out() {
     let cluster = Cluster::start();
     cluster.ok("put session:1 ada");
-    for line in ["export session:*", "del --prefix session:* --yes"] {
+    for line in ["export session:*", "export s*:1", "del --prefix session:* --yes", "del --prefix *:1 --yes"] {
         cluster.kv(line).fails(2, "not a wildcard");
     }
+
+    let url = cluster.path("store");
+    cluster.ok(&format!("backup {url}"));
+    for line in ["scan session:*", "count session:*", "blob ls b/*.png", &format!("backup scan {url} session:*")] {
+        cluster.kv(line).fails(0, "not a wildcard");
+    }
+    let restore = cluster.kv(&format!("restore {url} --prefix session:*"));
+    restore.fails(2, "not a wildcard");
+    assert!(!restore.err.contains("earlier"), "{restore:?}");
+    assert_eq!(cluster.kv("scan session:").err, "");
 
     cluster.ok("put session:*1 ada");
     assert_eq!(cluster.ok("del --prefix session:* --yes"), "1\n");

@@ -23,9 +23,9 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory, FromArgMatches, error::ErrorKind};
+use clap::{CommandFactory, FromArgMatches};
 use kv_client::{
-    console::check_paths,
+    console::variables,
     text::{arguments_have_controls, shown_lines},
 };
 // This crate has no code. It only gives the dependencies the features that all of kv's builds share.
@@ -41,14 +41,15 @@ use crate::cli::{Cli, Command};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match parse_arguments() {
-        Ok(cli) => cli,
+    let matches = match variables::parse(&Cli::command(), std::env::args_os()) {
+        Ok(matches) => matches,
         Err(error) if error.use_stderr() && arguments_have_controls() => {
             eprintln!("{}", shown_lines(tokens::without_tokens(error).to_string().trim_end()));
             return ExitCode::from(Trouble::Configuration.exit_code());
         }
         Err(error) => tokens::without_tokens(error).exit(),
     };
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
     let _last = match output::init() {
         Ok(last) => last,
@@ -82,15 +83,13 @@ fn main() -> ExitCode {
     };
 
     ran.unwrap_or_else(|failure| {
-        output::print_error(format_args!("kv-server: {failure}"));
+        let mut message = format!("kv-server: {failure}");
+        if matches!(failure.trouble, Trouble::Configuration | Trouble::DataDirectory | Trouble::Address) {
+            message = variables::explain(&message, &Cli::command(), &matches);
+        }
+        output::print_error(message);
         ExitCode::from(failure.trouble.exit_code())
     })
-}
-
-fn parse_arguments() -> Result<Cli, clap::Error> {
-    let matches = Cli::command().try_get_matches()?;
-    check_paths(&matches).map_err(|cause| clap::Error::raw(ErrorKind::ValueValidation, cause + "\n"))?;
-    Cli::from_arg_matches(&matches)
 }
 
 fn write_exit_code(what: &str, result: io::Result<()>) -> Result<ExitCode, Failure> {

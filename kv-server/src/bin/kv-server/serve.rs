@@ -1,9 +1,8 @@
 //! `kv-server serve` runs a host (a process with one or more nodes) until it receives a shutdown signal or fails.
 
-use std::{collections::BTreeMap, env, process::ExitCode, time::Duration};
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
-use clap::{Args, Command};
-use kv_client::text::{shown, shown_path};
+use kv_client::text::shown_path;
 use kv_server::{
     Config, Ending, Failure, Host, Server, Trouble,
     tls::{ClientCertificates, TlsMode},
@@ -30,12 +29,17 @@ const AUTHENTICATION_SUMMARY: &str =
 
 /// Runs the `serve` command: starts the host's nodes and blocks until they exit.
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
-    check_variables()?;
+    let is_check = serve.check;
     let keys = serve.keys()?;
     let logger = logging::init(keys.log_level())?;
     let stop_delay = keys.stop_delay();
     let members = keys.members();
     let config = keys.config()?;
+    if is_check {
+        Host::check(config, members)?;
+        print_line("OK  the configuration is valid; nothing was started");
+        return Ok(ExitCode::SUCCESS);
+    }
 
     raise_file_limit();
 
@@ -60,30 +64,6 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         Ending::Kill => Ok(ExitCode::FAILURE),
         Ending::Failed(failure) => Err(failure),
     }
-}
-
-/// Rejects an environment variable that is probably a misspelt setting, since the node would run without that setting.
-///
-/// Other unknown `KV_*` variables are allowed, because clients, scripts and Kubernetes set some. For the same reason, a
-/// one-letter difference counts only for settings of several words: `KV_NODE1` is unlikely to mean `KV_NODE`.
-fn check_variables() -> Result<(), Failure> {
-    let command = cli::Serve::augment_args(Command::new("serve"));
-    let settings: Vec<_> = command.get_arguments().filter_map(|flag| flag.get_env()?.to_str()).collect();
-    for (name, _) in env::vars_os() {
-        let Some(name) = name.to_str().filter(|name| name.starts_with("KV_") && !settings.contains(name)) else {
-            continue;
-        };
-        let is_meant = |setting: &&&str| {
-            setting.replace('_', "") == name.replace('_', "").to_uppercase()
-                || (setting.matches('_').count() > 1 && strsim::damerau_levenshtein(setting, name) == 1)
-        };
-        if let Some(meant) = settings.iter().find(is_meant) {
-            let message =
-                format!("the variable {} is not a setting; rename it to {meant}, or unset it", shown(name.as_bytes()));
-            return Err(Failure::new(Trouble::Configuration, message));
-        }
-    }
-    Ok(())
 }
 
 /// Prints the startup banner: the version, the node's cluster, data directory and addresses, and a security summary.

@@ -1,6 +1,7 @@
 //! Tests the kv-server binary: its error messages, signal handling and exit codes, and that the manual lists its
 //! options.
 
+mod check;
 mod paths;
 mod playground;
 
@@ -113,6 +114,7 @@ fn a_misspelt_variable_is_rejected_and_those_of_other_programs_are_not() {
         ("KV_cluster_id", "KV_CLUSTER_ID"),
         ("KV_CLUTSER_ID", "KV_CLUSTER_ID"),
         ("KV_MEMORY_BYTE", "KV_MEMORY_BYTES"),
+        ("KV_DURABILTY", "KV_DURABILITY"),
     ] {
         let errors = errors_with(variable);
         assert!(errors.contains(&format!("{variable} is not a setting; rename it to {meant},")), "{errors}");

@@ -54,7 +54,7 @@ impl Program {
             .args("sockets --listen 127.0.0.1:0 --http 127.0.0.1:0 --tls-cert site.pem --tls-key site.pem".split(' '));
         command.args(["--endpoints", without_certificate, "--origins", ORIGIN, "--drain", "1ms"]);
         command.env("KV_TOKEN", token).env("KV_SOCKETS_REQUEST_BYTES", "8KiB").env("KV_LOG_LEVEL", "info");
-        command.env("KV_SOCKETS_MEMROY", "1GiB");
+        command.env("KV_SOCKETS_RAM", "1GiB");
         let mut process = Running(command.current_dir(&directory).stdout(Stdio::piped()).stderr(log).spawn().unwrap());
 
         let line = BufReader::new(process.0.stdout.as_mut().unwrap()).lines().nth(1).unwrap().unwrap();
@@ -141,7 +141,7 @@ async fn a_server_works_within_its_users_rights_follows_its_certificate_and_drai
 
     let log = fs::read_to_string(program.directory.path().join("log")).unwrap();
     assert!(log.contains(r#""ada""#), "{log}");
-    assert!(log.contains("KV_SOCKETS_MEMROY"), "{log}");
+    assert!(log.contains("KV_SOCKETS_RAM"), "{log}");
     assert!(!log.contains("KV_SOCKETS_REQUEST_BYTES"), "{log}");
     for secret in [&token, &tickets[0], &tickets[1]] {
         assert!(!log.contains(secret), "{log}");

@@ -2,6 +2,7 @@
 
 pub(crate) mod dashed_values;
 mod help;
+pub(crate) mod patterns;
 
 use std::path::PathBuf;
 
@@ -156,7 +157,7 @@ pub(crate) enum Command {
     /// Load keys from a kv export or an etcd dump
     ///
     /// If a key appears more than once, the last entry wins. Unknown fields are rejected.
-    #[command(examples = &["kv import users.jsonl"])]
+    #[command(examples = &["kv import users.jsonl", "kv import users.jsonl --add-prefix staging/"])]
     Import(Import),
     /// Store, fetch, list and delete files of any size
     #[command(subcommand)]

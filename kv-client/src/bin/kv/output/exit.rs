@@ -80,7 +80,7 @@ impl Exit {
         })
     }
 
-    fn code(&self) -> u8 {
+    pub(crate) fn code(&self) -> u8 {
         match self {
             Self::Failure(_) | Self::OutputClosed => 1,
             Self::Usage(_) => 2,

@@ -142,6 +142,11 @@ pub(crate) struct Serve {
     /// Read settings from this TOML file. Its keys are the flags below, with `_` instead of `-`.
     #[arg(long, env = "KV_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// Check the settings, addresses and TLS files, and exit. This writes nothing, and works while the node is running.
+    ///
+    /// It doesn't open the data directory or the audit log, test whether the ports are free, or contact other nodes.
+    #[arg(long)]
+    pub(crate) check: bool,
     #[command(flatten)]
     pub(crate) keys: Keys,
 }

@@ -144,6 +144,7 @@ fn has_parameter(address: &str, name: &str) -> bool {
 /// which take precedence over the current context. Afterwards, `common.endpoints` contains no token and is safe to
 /// display.
 pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
+    // An empty `--context`, like an empty variable, counts as unset.
     common.context.take_if(|name| pasted::bare(name).is_empty());
     let endpoints = matches.value_source("endpoints");
     let named = common.context.as_ref().and(matches.value_source("context"));

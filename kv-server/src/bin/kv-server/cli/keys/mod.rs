@@ -309,7 +309,7 @@ impl Keys {
             *key = key.take().map(flag_values::path);
         }
 
-        // An empty environment variable must not override the zone in the file.
+        // An empty flag, as from `--zone "$ZONE"`, must not override the file.
         self.zone = self.zone.filter(|zone| !zone.is_empty());
         self.cluster_id = self.cluster_id.filter(|id| !id.is_empty());
         self
@@ -450,19 +450,16 @@ fn parse_cluster_id(text: &str) -> Result<ClusterId, Failure> {
 }
 
 fn parse_addresses(key: &str, text: Option<&str>) -> Result<Vec<String>, Failure> {
-    let Some(text) = text else { return Ok(Vec::new()) };
-    let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    let addresses = parts.map(|part| {
+    let addresses = parse_list(text);
+    for part in &addresses {
         let (host, port) = part.rsplit_once(':').unwrap_or_default();
         if host.is_empty() || host.contains('=') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
             return Err(config_error(format!(
                 "`{part}` in `{key}` is not HOST:PORT, such as 127.0.0.1:7201; don't prefix it with an id"
             )));
         }
-        Ok(part.to_owned())
-    });
-    let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
-    if addresses.is_empty() {
+    }
+    if text.is_some() && addresses.is_empty() {
         return Err(config_error(format!("`{key}` is empty; pass --{key} HOST:PORT, the peer address of any member")));
     }
     Ok(addresses)
