@@ -185,6 +185,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the length is malformed, or exceeds the number of remaining bytes.
+    #[inline]
     pub fn skip_bytes(&mut self) -> Result<Range<usize>, CodecError> {
         let count = usize::try_from(self.varint()?).ok().filter(|count| *count <= self.remaining());
         let from = self.read;

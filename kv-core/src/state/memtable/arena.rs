@@ -178,6 +178,7 @@ impl Arena {
     }
 
     /// Returns the key of the record at `record_offset`.
+    #[inline]
     pub(crate) fn key(&self, record_offset: RecordOffset) -> &[u8] {
         let record = self.record(record_offset);
         &record[HEAD_BYTES..][..usize::from(RecordHeader::of(record).key_bytes)]

@@ -4,7 +4,11 @@
 //! bounded length, so that each step of building it takes bounded time. A scan first sorts the records added since the
 //! previous scan into the last run, and then merges the runs as it reads.
 
-use std::{cmp::Ordering, collections::BinaryHeap};
+use std::{
+    cmp::Ordering,
+    collections::{BinaryHeap, binary_heap::PeekMut},
+    hint::black_box,
+};
 
 use super::{
     arena::{ArenaCursor, RecordOffset},
@@ -14,6 +18,9 @@ use crate::storage::disk::Span;
 
 /// Maximum number of records in a sorted run. Sorting a full run takes about half a millisecond.
 pub(crate) const RUN_RECORDS_MAX: usize = 4_096;
+/// Number of keys of a sorted run that a scan loads into the CPU's cache at a time. They are scattered over the
+/// memtable, and a CPU only overlaps their cache misses if the loads follow each other closely.
+const PREFETCHED_KEYS: usize = 16;
 
 /// The sorted order of one memtable's keys, stored as a list of sorted runs.
 #[derive(Clone, Debug, Default)]
@@ -44,24 +51,34 @@ impl KeyOrder {
     }
 }
 
-/// A merging iterator over the keys of several memtables within a span. Yields each key once, in the span's direction.
+/// A merging iterator over the keys of several memtables within a span. Yields each key once, in the span's direction,
+/// with its newest record.
 pub(crate) struct MergedKeys<'a>(BinaryHeap<Run<'a>>);
 
 /// The remaining keys of one sorted run, as an element of the merge heap. Runs are ordered so that the top of the
 /// max-heap holds the next key in scan order.
+#[derive(Clone, Copy)]
 struct Run<'a> {
     key: &'a [u8],
+    /// The location of the record that has `key`.
+    offset: RecordOffset,
     rest: &'a [RecordOffset],
     table: &'a Memtable,
+    /// The position of `table` among the merged memtables, which is higher for a newer memtable.
+    table_number: usize,
     reverse: bool,
 }
 
 impl<'a> MergedKeys<'a> {
+    /// Starts merging `memtables`, which must be completely sorted, and be listed from oldest to newest.
     pub(crate) fn new(memtables: impl Iterator<Item = (&'a Memtable, &'a KeyOrder)>, span: &Span<'_>) -> Self {
-        let runs = memtables.flat_map(|(table, order)| order.runs.iter().map(move |run| (table, run)));
-        let within = runs.filter_map(|(table, run)| {
+        let runs = memtables
+            .enumerate()
+            .flat_map(|(number, (table, order))| order.runs.iter().map(move |run| (number, table, run)));
+        let within = runs.filter_map(|(number, table, run)| {
             let run = &run[run.partition_point(|offset| table.records.key(*offset) < span.from)..];
-            Run::new(table, &run[..run.partition_point(|offset| table.records.key(*offset) < span.to)], span.reverse)
+            let run = &run[..run.partition_point(|offset| table.records.key(*offset) < span.to)];
+            Run::new(table, number, run, span.reverse)
         });
         Self(within.collect())
     }
@@ -71,22 +88,32 @@ impl<'a> MergedKeys<'a> {
         self.0.peek().map(|run| run.key)
     }
 
-    /// Consumes `key` if it is the next key, and returns whether it was.
-    pub(crate) fn skip_key(&mut self, key: &[u8]) -> bool {
-        let is_next = self.peek() == Some(key);
-        while self.peek() == Some(key)
-            && let Some(run) = self.0.pop()
-        {
-            self.0.extend(Run::new(run.table, run.rest, run.reverse));
+    /// Consumes the next key, and returns the memtable and the location of its newest record.
+    pub(crate) fn pop(&mut self) -> Option<(&'a Memtable, RecordOffset)> {
+        let mut newest = *self.0.peek()?;
+        while let Some(mut run) = self.0.peek_mut().filter(|run| run.key == newest.key) {
+            // A record only ever moves to the end of its arena, so the last of its locations is the current one.
+            if (run.table_number, run.offset.0) > (newest.table_number, newest.offset.0) {
+                newest = *run;
+            }
+            match Run::new(run.table, run.table_number, run.rest, run.reverse) {
+                Some(rest) => *run = rest,
+                None => _ = PeekMut::pop(run),
+            }
         }
-        is_next
+        debug_assert_eq!(newest.table.offset_of(newest.key), Some(newest.offset), "the record is current");
+        Some((newest.table, newest.offset))
     }
 }
 
 impl<'a> Run<'a> {
-    fn new(table: &'a Memtable, offsets: &'a [RecordOffset], reverse: bool) -> Option<Self> {
+    fn new(table: &'a Memtable, table_number: usize, offsets: &'a [RecordOffset], reverse: bool) -> Option<Self> {
         let (offset, rest) = if reverse { offsets.split_last() } else { offsets.split_first() }?;
-        Some(Self { key: table.records.key(*offset), rest, table, reverse })
+        if rest.len().is_multiple_of(PREFETCHED_KEYS) {
+            let upcoming = if reverse { rest.last_chunk() } else { rest.first_chunk::<PREFETCHED_KEYS>() };
+            upcoming.into_iter().flatten().for_each(|offset| _ = black_box(table.records.key(*offset).last().copied()));
+        }
+        Some(Self { key: table.records.key(*offset), offset: *offset, rest, table, table_number, reverse })
     }
 }
 
@@ -120,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_give_each_key_once_however_records_move(
+        fn runs_give_each_current_record_once_however_records_move(
             writes in proptest::collection::vec((0..60_u8, 0..300_usize, any::<bool>()), 0..200),
             (from, to, reverse) in (0..30_u8, 20..70_u8, any::<bool>()),
             run_records_max in 1..20_usize,
@@ -140,7 +167,12 @@ mod tests {
             }
             let span = Span { from: &[from], to: &[to], reverse, count_max: 1, bytes_max: 1, shares_buffers: false };
             let mut keys = MergedKeys::new([(&table, &order)].into_iter(), &span);
-            let mut found: Vec<u8> = std::iter::from_fn(|| keys.peek().filter(|key| keys.skip_key(key)).map(|key| key[0])).collect();
+            let mut found = Vec::new();
+            while let Some((table, offset)) = keys.pop() {
+                let key = table.records.key(offset);
+                prop_assert_eq!(Some(offset), table.offset_of(key));
+                found.push(key[0]);
+            }
             if reverse {
                 found.reverse();
             }

@@ -242,15 +242,12 @@ impl Memtables {
             let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
             let record = match (next, changed.peek()) {
                 (Some((key, value)), newer) if newer != Some(&key[..]) => VisitedRecord::Stored(key, value),
-                (_, Some(key)) => {
-                    changed.skip_key(key);
-                    let mut tables = [&self.active].into_iter().chain(frozen.map(|(table, _)| table));
-                    let record = tables.find_map(|table| Some(VisitedRecord::Changed(table, table.offset_of(key)?)));
-                    let record = record.expect("an order has only keys of its memtable");
+                _ => {
+                    let Some((table, offset)) = changed.pop() else { return Ok((None, cost)) };
+                    let record = VisitedRecord::Changed(table, offset);
                     cost += RECORD_COST_BYTES + record.get().1.map_or(0, <[u8]>::len);
                     record
                 }
-                (_, None) => return Ok((None, cost)),
             };
 
             let (key, value) = record.get();

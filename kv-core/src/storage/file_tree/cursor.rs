@@ -123,11 +123,14 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         self.stored_bytes += extent.bytes;
 
         for record in self.section.records() {
-            let record = record.map_err(undecodable)?;
-            if self.is_within(self.section.key(&record)) {
-                self.remaining.push(record);
-            }
+            self.remaining.push(record.map_err(undecodable)?);
         }
+
+        // The records are sorted, so two binary searches find those within the span.
+        let count_below = |bound: &[u8]| self.remaining.partition_point(|record| self.section.key(record) < bound);
+        let within = count_below(self.span.from)..count_below(self.span.to);
+        self.remaining.truncate(within.end);
+        self.remaining.drain(..within.start.min(within.end));
 
         // Records are popped from the end, so the next record in scan order must come last.
         if !self.span.reverse {

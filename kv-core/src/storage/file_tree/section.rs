@@ -35,6 +35,7 @@ impl Section {
         std::iter::from_fn(move || (reader.remaining() > 0).then(|| self.next_record(&mut reader)))
     }
 
+    #[inline]
     fn next_record(&self, reader: &mut Reader) -> Result<Record, CodecError> {
         let begin = self.0.len() - reader.remaining();
         let key = reader.skip_bytes()?;
@@ -42,6 +43,7 @@ impl Section {
         Ok(Record { key, value, whole: begin..self.0.len() - reader.remaining() })
     }
 
+    #[inline]
     pub(super) fn key(&self, record: &Record) -> &[u8] {
         &self.0[record.key.clone()]
     }
@@ -55,6 +57,7 @@ impl Section {
     }
 
     /// Returns a record's key and value without copying, as slices of the section's buffer.
+    #[inline]
     pub(super) fn share(&self, record: &Record) -> (Bytes, Option<Bytes>) {
         (self.0.slice(record.key.clone()), record.value.clone().map(|value| self.0.slice(value)))
     }
