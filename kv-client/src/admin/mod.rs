@@ -44,7 +44,7 @@ mod users;
 #[doc(hidden)] // Used by kv-server.
 pub use self::status::{
     broken_links::{NOT_HEARD_OF, STILL_JOINING},
-    layout::ADDRESS_TAKEN,
+    report::query_failure,
 };
 pub use self::{
     handle::Admin,

@@ -28,6 +28,7 @@ fn node(id: u64, zone: &str, replicas: usize) -> Node {
         leads: 0,
         asked_at: String::new(),
         report: Err("no answer".to_owned()),
+        is_address_taken: false,
         commit: None,
         is_heard: Some(true),
         is_unreachable: false,
@@ -132,7 +133,7 @@ fn a_shard_says_what_it_waits_for() {
     };
     for (new, expected) in [
         (None, "a replica is being created on node 3"),
-        (Some(follower(3, 0, false, false)), "waits: node 3 is silent"),
+        (Some(follower(3, 0, false, false)), "waits: node 3 is down"),
         (Some(follower(3, 0, true, true)), "a snapshot is being sent to node 3"),
         (Some(files), "62 % of 1.2 GiB sent to node 3"),
         (Some(follower(3, 6_250, true, false)), "62 % sent to node 3"),
@@ -144,7 +145,7 @@ fn a_shard_says_what_it_waits_for() {
     let new = follower(3, 10_000, true, false);
     assert_eq!(reason(&moved, vec![old, new], nodes()).unwrap(), "the replica on node 2 is being removed");
     moving.leader = None;
-    let expected = "waits: there is no leader, and nodes 1 and 2 are silent";
+    let expected = "waits: there is no leader, and nodes 1 and 2 are down";
     assert_eq!(reason(&moving, Vec::new(), nodes()).unwrap(), expected);
 }
 
@@ -186,8 +187,30 @@ fn an_unresponsive_node_shows_its_downtime_and_what_blocks_its_repair() {
     let silent = vec![v1::SilentNode { node: 2, minutes: 12 }];
     let report = v1::Outlook { silent, hold: v1::RepairHold::ManySilent.into(), ..Default::default() };
     let seen = Layout { outlook: Some(super::Outlook::new(&report)), ..layout(vec![node(2, "", 1)], Vec::new()) };
-    let expected = "node 2 has been silent for 12 of the last 60 minutes; many nodes are silent, so only `kv node remove` replaces it";
+    let expected = "node 2 has been down for 12 minutes of the last hour; many nodes are down, so only `kv node remove` replaces it";
     assert_eq!(seen.sentences(), [expected]);
+}
+
+#[test]
+fn a_node_that_just_went_down_shows_when_its_repair_begins() {
+    let report = v1::Outlook { silent: vec![v1::SilentNode { node: 2, minutes: 0 }], ..Default::default() };
+    let seen = Layout { outlook: Some(super::Outlook::new(&report)), ..layout(vec![node(2, "", 1)], Vec::new()) };
+    let expected = "node 2 has been down for under a minute; after 10 minutes, its replicas move to other nodes, if any \
+                    can take them";
+    assert_eq!(seen.sentences(), [expected]);
+}
+
+#[test]
+fn a_drain_waits_for_a_node_that_is_back_instead_of_a_new_one() {
+    let mut seen = layout((1..=4).map(|id| node(id, "", 1)).collect(), vec![shard(7, &[1, 2, 3])]);
+    seen.nodes[2].standing = Standing::Draining;
+    seen.nodes[3].standing = Standing::Dead;
+    let group = RaftGroupStatus { leader: Some(NodeId(1)), leader_status: None };
+    let reason = |seen: &Layout| group.reason(&seen.shards[0], seen).unwrap();
+    assert_eq!(reason(&seen).to_string(), "waits: node 4 is back, but not active yet");
+
+    seen.nodes[3].is_unreachable = true;
+    assert_eq!(reason(&seen), Reason::NoRoom, "a node that its peers can't reach is not back");
 }
 
 #[test]
@@ -226,7 +249,7 @@ fn blocked_splits_name_the_nodes_that_block_them() {
     seen.nodes[2].standing = Standing::Draining;
     seen.nodes[3].is_heard = Some(false);
     seen.nodes[4].is_heard = Some(false);
-    let waits = ["2, which is low on disk space", "3, which is draining", "4, which is silent"];
+    let waits = ["2, which is low on disk space", "3, which is draining", "4, which is down"];
     assert_eq!(seen.plan().unwrap()[2..], waits.map(|node| format!("splits wait for node {node}")));
     seen.outlook = Some(super::Outlook::default());
     assert_eq!(seen.plan().unwrap()[1..], ["no change is due now"]);

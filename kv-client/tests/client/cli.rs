@@ -342,7 +342,29 @@ fn every_listing_says_what_the_cluster_is_missing() {
     assert!(text(&waited.stderr).contains("node 2 does not answer"), "{waited:?}");
     cluster.kill(3);
     cluster.store.lock().leaders.insert(2, 0);
-    says(&cluster, "shard 2 has no majority while nodes 2 and 3 are silent");
+    says(&cluster, "shard 2 has no majority while nodes 2 and 3 are down");
+}
+
+#[test]
+fn a_node_that_is_back_is_dead_only_in_the_json() {
+    let mut cluster = Cluster::start(3);
+    cluster.raise_level();
+    cluster.store.lock().map.standings = vec![v1::NodeStanding { node: 3, standing: v1::Standing::Dead.into() }];
+    for command in [&["status"][..], &["node", "list"]] {
+        let table = text(&kv(&cluster, command).stdout);
+        assert!(table.contains("ready, rejoining"), "{table}");
+        assert!(table.contains("node 3 is back"), "{table}");
+        assert!(!table.contains("dead"), "{table}");
+        assert!(!table.contains("add a node"), "{table}");
+
+        let node = &json(&kv(&cluster, &[command, &["-o", "json"]].concat()))["nodes"][2];
+        assert_eq!(node["standing"], "dead");
+        assert_eq!(node["rejoining"], true);
+    }
+
+    cluster.kill(3);
+    let table = text(&kv(&cluster, &["node", "list"]).stdout);
+    assert!(table.contains("down, declared dead"), "{table}");
 }
 
 #[test]

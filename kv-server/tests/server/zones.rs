@@ -95,7 +95,7 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
 
     let removal = admin.remove([NodeId(2)]).allow_fewer_replicas().deadline(TIMEOUT);
     let forecast = removal.forecast().await.unwrap().to_string();
-    assert!(forecast.contains("node 3 is silent or dead, and not being removed: the removal waits"), "{forecast}");
+    assert!(forecast.contains("node 3 is down, and not being removed: the removal waits"), "{forecast}");
     removal.await.unwrap();
     admin.cancel_drain(NodeId(2)).deadline(TIMEOUT).await.unwrap();
 

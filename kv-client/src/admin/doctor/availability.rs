@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use kv_core::types::ShardId;
+use kv_proto::v1::ReplicaRole;
 
 use super::{
     evidence::{Check, Evidence},
@@ -12,15 +13,12 @@ use crate::{
     admin::{
         format::{count, shard_names},
         status::{
-            layout::{ADDRESS_TAKEN, Node, Shard, Standing},
+            layout::{Node, Shard, Standing},
             reason::{Reason, sentences},
         },
     },
     text::shown,
 };
-
-/// The end of the problem that a replica reports if its leader doesn't have entries that the replica has committed.
-const COMMITTED_ENTRIES_DIFFER: &str = "at an index that is committed here";
 
 /// The availability checks, ordered so that causes are reported before their effects.
 pub(super) const CHECKS: &[Check] =
@@ -53,9 +51,11 @@ fn restore(evidence: &Evidence<'_>) -> Option<Finding> {
 
 fn unresponsive_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let is_needed = |node: &Node| node.replicas > 0 || node.standing != Standing::Draining;
-    let (nodes, (is_silent, reason)) = evidence
-        .nodes_with(|node| Some((node.is_silent(), node.report.as_ref().err().filter(|_| is_needed(node))?)))?;
-    let advice = if reason == ADDRESS_TAKEN {
+    let (nodes, (is_silent, is_address_taken, reason)) = evidence.nodes_with(|node| {
+        let reason = node.report.as_ref().err().filter(|_| is_needed(node))?;
+        Some((node.is_silent(), node.is_address_taken(), reason))
+    })?;
+    let advice = if is_address_taken {
         "An empty node with `--peers` replaces the member automatically, unless repairs are paused. Otherwise bring \
          the member's data directory back, or run `kv node remove NODE`."
     } else if is_silent {
@@ -64,7 +64,7 @@ fn unresponsive_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     } else {
         "It still responds to its peers. Check its load, and the network from this machine."
     };
-    Some(Finding::warning("node-silent", format!("No answer from {nodes}: {}", shown(reason.as_bytes())), advice))
+    Some(Finding::warning("node-silent", format!("No response from {nodes}: {}", shown(reason.as_bytes())), advice))
 }
 
 fn unready_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
@@ -92,13 +92,14 @@ fn corrupt_replicas(evidence: &Evidence<'_>) -> Option<Finding> {
         evidence.layout.nodes.iter().flat_map(failed_replicas).map(|it| ShardId(it.shard)).collect();
     let what = format!("Corruption in {} on {nodes}: {problem}", shard_names(&Vec::from_iter(shards)));
 
-    // In this case the replica that is out of service is probably the only intact one.
-    let has_diverged = |node: &Node| failed_replicas(node).any(|it| it.trouble.ends_with(COMMITTED_ENTRIES_DIFFER));
-    let advice = match evidence.nodes_with(|node| has_diverged(node).then_some(())) {
+    // A replica also leaves service if its leader is missing entries that it has committed. It is then probably the
+    // only intact one.
+    let is_quarantined = |node: &Node| failed_replicas(node).any(|it| it.role() == ReplicaRole::Quarantined);
+    let advice = match evidence.nodes_with(|node| is_quarantined(node).then_some(())) {
         Some((nodes, ())) => format!(
-            "Another node has probably lost acknowledged writes, because it was started from an older copy or its disk \
-             ignores syncs. Stop {nodes} and copy the data directory before any restart or replacement, because it may \
-             hold the only copy of those writes."
+            "Stop {nodes} and copy the data directory before any restart or replacement. If another node was started \
+             from an older copy, or its disk ignores syncs, this may be the only copy of acknowledged writes. Then read \
+             the node's log, and check its disk and memory."
         ),
         None => "Read the node's log, check its disk and memory, and restart it. A restart does not help if all \
                  replicas of a shard have lost their state. In that case, `kv restore` recovers its keys from a backup."
@@ -108,9 +109,9 @@ fn corrupt_replicas(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
-    let active_hosts = layout.active_hosts();
+    let hosts = layout.nodes.iter().filter(|node| node.node == node.host && node.keeps_replicas()).count();
     let wanted = layout.replication.unwrap_or(3);
-    let advice = match wanted.max(3).saturating_sub(active_hosts) {
+    let advice = match wanted.max(3).saturating_sub(hosts) {
         lacking @ 1.. => format!("Add {} with {}.", count(lacking as u64, "node"), layout.command_to_add_node()),
         _ if wanted < 3 => "`kv config set replication 3` adds replicas.".to_owned(),
         _ => "Don't stop any node until all replicas are available. `kv status` shows what they are waiting for."
@@ -140,5 +141,12 @@ fn stuck(evidence: &Evidence<'_>) -> Option<Finding> {
     let steps = evidence.layout.shards.iter().filter_map(Shard::step);
     let steps: Vec<_> = steps.filter(|step| matches!(step.reason, Reason::NoRoom | Reason::DisksFull { .. })).collect();
     let what = format!("A change is stuck; {}", sentences(&steps).first()?);
-    Some(Finding::warning("change-stuck", what, "Add a node or disk space, or cancel the drain with `--cancel`."))
+    let mut holders = evidence.layout.nodes.iter().filter(|node| node.replicas > 0);
+    let alternative = holders.find_map(|node| match node.standing {
+        Standing::Draining => Some(format!(", or run `kv node drain {} --cancel`", node.node)),
+        Standing::Dead if !node.is_rejoining() => Some(format!(", or bring node {} back", node.node)),
+        _ => None,
+    });
+    let advice = format!("Add a node or disk space{}.", alternative.unwrap_or_default());
+    Some(Finding::warning("change-stuck", what, advice))
 }

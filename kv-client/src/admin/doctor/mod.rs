@@ -37,7 +37,7 @@ use super::{
         report::{NodeQueryResult, NodeResponse},
     },
 };
-use crate::model::error::Result;
+use crate::{model::error::Result, net::transport::NotConnected};
 
 /// Delay before rechecking the cluster if a shard has no leader. Every split and leadership transfer involves an
 /// election, so a brief period without a leader is normal.
@@ -58,7 +58,7 @@ pub struct Checkup {
 /// The result of querying one node's status. On success, it holds the response and the period from request to response.
 /// On failure, it holds the reason the node didn't respond.
 #[doc(hidden)] // Used by kv-server.
-pub type Answer = std::result::Result<(v1::StatusResponse, Range<SystemTime>), String>;
+pub type Answer = std::result::Result<(v1::StatusResponse, Range<SystemTime>), NotConnected>;
 
 impl Admin {
     /// Queries every node and checks the cluster for problems. Requires the `monitor` permission.
@@ -88,7 +88,7 @@ impl Checkup {
     pub fn of(cluster: ClusterId, map: &ShardMap, answers: BTreeMap<NodeId, Answer>) -> Self {
         let responses = answers.into_iter().map(|(node, answer)| {
             let answer = answer.map(|(status, request_span)| NodeResponse { status, map: None, request_span });
-            (node, NodeQueryResult { address: String::new(), answer, is_denied: false })
+            (node, NodeQueryResult { address: String::new(), answer })
         });
         Self::new(cluster, map, &responses.collect())
     }

@@ -1,8 +1,8 @@
-//! Tests of the findings for slow nodes, busy leaders, indivisible shards, disks and indexes, using synthetic status
-//! responses.
+//! Tests of the findings for lost and slow nodes, busy leaders, indivisible shards, disks and indexes, using synthetic
+//! status responses.
 
 use kv_core::{
-    shard_map::{Arc, NodeDescription, ReplicaPlace, ShardRow},
+    shard_map::{Arc, NodeDescription, ReplicaPlace, ShardRow, Standing},
     types::{Epoch, Incarnation, META_SHARD, Position, ReplicaId, ShardId},
 };
 use kv_judge::fuzz::{Target, mode, with_mode};
@@ -10,6 +10,7 @@ use kv_proto::v1::SlowReason;
 use prost::Message;
 
 use super::*;
+use crate::admin::query_failure;
 
 /// Returns a shard map with three nodes. Each has a replica of the meta shard and of shard 1, which owns all keys.
 fn map_of_three() -> ShardMap {
@@ -96,32 +97,84 @@ fn index_memory(used_mib: [u64; 3], limit_mib: u64) -> Option<Finding> {
     finding_with_id("index-memory", vitals, false)
 }
 
-/// Returns the advice for corrupt replicas, given the problem that each node reports for its replica of shard 1.
-fn corrupt_replica_advice(problems: [&str; 3]) -> String {
-    let mut answers: BTreeMap<NodeId, Answer> = BTreeMap::new();
-    for (node, problem) in (1..=3).zip(problems) {
-        let mut status = status_of(node, v1::Vitals::default(), false);
-        status.shards[1].trouble = problem.to_owned();
-        answers.insert(NodeId(node), Ok((status, SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH)));
-    }
+/// Runs the health checks on a cluster whose node 3 has the given state. `change` alters that node's response.
+fn checkup_with(
+    standing: Standing,
+    change: impl FnOnce(v1::StatusResponse) -> std::result::Result<v1::StatusResponse, NotConnected>,
+) -> Checkup {
+    let mut map = map_of_three();
+    map.members.standings.insert(NodeId(3), standing);
+    let healthy = |node| status_of(node, v1::Vitals::default(), false);
+    let answers = (1..=3).map(NodeId).zip([Ok(healthy(1)), Ok(healthy(2)), change(healthy(3))]);
+    let during = SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH;
+    let answers = answers.map(|(node, status)| (node, status.map(|status| (status, during.clone()))));
+    Checkup::of(ClusterId(1), &map, answers.collect())
+}
 
-    let findings = Checkup::of(ClusterId(1), &map_of_three(), answers).findings;
-    findings.into_iter().find(|finding| finding.id == "replica-damaged").unwrap().advice
+fn advice_for<'a>(checkup: &'a Checkup, id: &str) -> &'a str {
+    &checkup.findings.iter().find(|finding| finding.id == id).unwrap().advice
 }
 
 #[test]
-fn a_replica_whose_committed_entries_the_leader_lacks_must_be_preserved() {
-    let other = "out of service: a panic";
-    assert!(corrupt_replica_advice([other, "", ""]).contains("check its disk and memory"));
+fn a_node_that_is_back_is_not_called_dead_and_needs_no_replacement() {
+    let checkup = checkup_with(Standing::Dead, Ok);
+    assert_eq!(checkup.findings, checkup_with(Standing::Active, Ok).findings);
 
-    for diverged in [
-        "out of service: a leader's log differs from this one at an index that is committed here",
-        "out of service: a leader's snapshot differs from this log at an index that is committed here",
-    ] {
-        let advice = corrupt_replica_advice([other, "", diverged]);
-        assert!(advice.contains("Stop node 3 and copy"), "{advice}");
-        assert!(!advice.contains("check its disk and memory"), "{advice}");
-    }
+    let layout = &checkup.detail.layout;
+    assert_eq!(layout.nodes[2].standing_label(), "rejoining");
+    let [sentence] = &layout.sentences()[..] else { panic!("{:?}", layout.sentences()) };
+    assert!(sentence.starts_with("node 3 is back, and becomes active"), "{sentence}");
+}
+
+#[test]
+fn a_node_that_is_back_but_still_repairing_needs_no_replacement() {
+    let checkup = checkup_with(Standing::Dead, |status| {
+        Ok(v1::StatusResponse { vitals: Some(v1::Vitals { lacks_files: true, ..Default::default() }), ..status })
+    });
+    assert!(advice_for(&checkup, "no-failure-tolerated").starts_with("Don't stop any node"));
+}
+
+#[test]
+fn only_a_drain_that_was_started_can_be_cancelled() {
+    let draining = checkup_with(Standing::Draining, Ok);
+    assert_eq!(advice_for(&draining, "change-stuck"), "Add a node or disk space, or run `kv node drain 3 --cancel`.");
+
+    let dead = checkup_with(Standing::Dead, |_| Err(NotConnected::Closed));
+    assert_eq!(advice_for(&dead, "change-stuck"), "Add a node or disk space, or bring node 3 back.");
+}
+
+#[test]
+fn the_advice_for_a_taken_address_depends_on_the_failure_and_not_on_its_text() {
+    let taken = checkup_with(Standing::Active, |_| Err(NotConnected::AddressTaken));
+    assert!(advice_for(&taken, "node-silent").contains("replaces the member"));
+
+    let other =
+        checkup_with(Standing::Active, |_| Err(NotConnected::Unreachable(NotConnected::AddressTaken.to_string())));
+    assert!(advice_for(&other, "node-silent").starts_with("Check the process"));
+}
+
+#[test]
+fn a_transport_error_is_a_lost_connection_but_a_response_keeps_its_text() {
+    let transport = tonic::Status::from_error(Box::new(std::io::Error::other("http2 error")));
+    assert_eq!(query_failure(&transport).to_string(), "the connection was lost");
+    assert_eq!(query_failure(&tonic::Status::unavailable("stopping")).to_string(), "stopping");
+    assert_eq!(query_failure(&tonic::Status::permission_denied("no")), NotConnected::Denied("no".to_owned()));
+}
+
+#[test]
+fn a_replica_that_is_out_of_service_must_be_preserved() {
+    let with_role = |role: v1::ReplicaRole| {
+        checkup_with(Standing::Active, |mut status| {
+            status.shards[1].set_role(role);
+            status.shards[1].trouble = "any problem".to_owned();
+            Ok(status)
+        })
+    };
+    let out_of_service = with_role(v1::ReplicaRole::Quarantined);
+    assert!(advice_for(&out_of_service, "replica-damaged").starts_with("Stop node 3 and copy"));
+
+    let without_state = with_role(v1::ReplicaRole::Follower);
+    assert!(advice_for(&without_state, "replica-damaged").contains("and restart it"));
 }
 
 #[test]
@@ -243,7 +296,7 @@ fn any_report_gives_findings_in_plain_text() {
         let answer = |node: u64| {
             let mut status = healthy(node);
             if chosen & (1 << (node - 1)) != 0 {
-                status.merge(forged).map_err(|_| "no answer".to_owned())?;
+                status.merge(forged).map_err(|_| NotConnected::Closed)?;
             }
             Ok((status, SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH))
         };

@@ -192,7 +192,7 @@ impl fmt::Display for Forecast {
         }
         if !self.silent.is_empty() {
             let is = if self.silent.len() == 1 { "is" } else { "are" };
-            write!(f, "\n{} {is} silent or dead, and not being removed", node_names(&self.silent))?;
+            write!(f, "\n{} {is} down, and not being removed", node_names(&self.silent))?;
         }
         if !self.stalled.is_empty() {
             write!(f, ": the removal waits, because {} would have no majority", shard_names(&self.stalled))?;

@@ -20,7 +20,7 @@ use super::{
     report::{NodeQueryResult, NodeResponse, report},
     settings::Setting,
 };
-use crate::text::shown;
+use crate::{net::transport::NotConnected, text::shown};
 
 impl Layout {
     /// Builds the layout from a shard map and the nodes' status responses.
@@ -31,9 +31,10 @@ impl Layout {
 
         let nodes = map.nodes.iter().map(|node| {
             let answer = answers.get(&node.node);
-            let report = match responses.get(&node.node).map(|responses| &responses.answer) {
+            let result = responses.get(&node.node).map(|responses| &responses.answer);
+            let report = match result {
                 Some(Ok(answer)) => Ok(report(&answer.status)),
-                Some(Err(reason)) => Err(reason.clone()),
+                Some(Err(reason)) => Err(reason.to_string()),
                 None => Err("the cluster changed too often to query this node".to_owned()),
             };
 
@@ -49,6 +50,7 @@ impl Layout {
                 leads: groups.values().filter(|group| group.leader == Some(node.node)).count(),
                 asked_at: responses.get(&node.node).map(|responses| responses.address.clone()).unwrap_or_default(),
                 report,
+                is_address_taken: matches!(result, Some(Err(NotConnected::AddressTaken))),
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
                 is_heard: has_leader_contact(node.node, groups.values()),
                 is_unreachable: is_unreachable(node.node, map, &answers),

@@ -57,7 +57,7 @@ impl<'a> RaftGroupStatus<'a> {
     /// change is due.
     pub(crate) fn reason(&self, shard: &Shard, layout: &Layout) -> Option<Reason> {
         let planned = shard.planned_nodes();
-        let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.standing.takes_replicas());
+        let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.keeps_replicas());
         if shard.plan.is_none() && shard.splits_into.is_none() && !planned.iter().any(is_leaving) {
             let set =
                 layout.replication.filter(|_| shard.shard != META_SHARD && layout.setting("replication").is_some());
@@ -98,11 +98,11 @@ impl<'a> RaftGroupStatus<'a> {
 /// Returns the reason why the cluster has not started to change the shard's replicas, even though a change is due.
 fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     let nodes = shard.nodes();
-    let stays = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing.takes_replicas());
+    let stays = |node: &NodeId| layout.node(*node).is_some_and(Node::keeps_replicas);
     let staying: Vec<_> = nodes.iter().copied().filter(stays).collect();
-    let others =
-        layout.nodes.iter().filter(|node| node.standing.takes_replicas() && !layout.shares_host(node, &staying));
-    let (silent, candidates): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
+    let others = layout.nodes.iter().filter(|node| node.keeps_replicas() && !layout.shares_host(node, &staying));
+    let (rejoining, active): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_rejoining());
+    let (silent, candidates): (Vec<&Node>, Vec<&Node>) = active.into_iter().partition(|node| node.is_silent());
     let ids = |nodes: &[&Node]| nodes.iter().map(|node| node.node).collect::<Vec<_>>();
 
     // The meta shard's leader only places replicas on nodes that it can reach.
@@ -116,6 +116,8 @@ fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
         Reason::Queued
     } else if let Some(reason) = unreachable_reason(layout, planner, &ids(&candidates)) {
         reason
+    } else if !rejoining.is_empty() {
+        Reason::Rejoining { nodes: ids(&rejoining) }
     } else if !candidates.is_empty() {
         Reason::DisksFull { nodes: ids(&candidates) }
     } else if !silent.is_empty() {

@@ -14,8 +14,8 @@ impl Layout {
     pub fn plan(&self) -> Option<Vec<String>> {
         let outlook = self.outlook.as_ref()?;
         let mut plan = vec![match self.setting("repair-paused") {
-            Some("true") => "no silent node is replaced while repairs are paused".to_owned(),
-            _ => format!("a node that is silent for {} minutes of an hour is replaced", outlook.repair_minutes),
+            Some("true") => "no node is replaced while repairs are paused".to_owned(),
+            _ => format!("a node that is down for {} minutes of an hour is replaced", outlook.repair_minutes),
         }];
         plan.extend(outlook.split_bytes.map(|bytes| format!("a shard of more than {} is split", size(bytes))));
         let mut due = self.due_changes();
@@ -37,6 +37,10 @@ impl Layout {
     /// replacements. Returns one sentence per item.
     pub(super) fn pending(&self) -> Vec<String> {
         let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling_obstacle(node)).collect();
+        pending.extend(self.nodes.iter().filter(|node| node.is_rejoining()).map(|node| {
+            let when = "once it has been up for as long as it was down, or for half an hour";
+            format!("node {} is back, and becomes active {when}", node.node)
+        }));
         pending.extend(self.due_changes());
         if self.awaits_acceptance {
             pending.push(
@@ -64,6 +68,7 @@ impl Layout {
         let mut due: Vec<_> = self
             .nodes
             .iter()
+            .filter(|node| !node.is_rejoining())
             .filter_map(|node| outlook.describe_unresponsive(node.node, node.standing.takes_replicas()))
             .collect();
         if let Some(bytes) = outlook.split_bytes.filter(|_| !outlook.oversized.is_empty()) {
@@ -92,9 +97,9 @@ impl Layout {
         for shard in self.shards.iter().filter(|shard| shard.shard != META_SHARD && is_due(shard)) {
             for node in shard.replicas.iter().filter_map(|replica| self.node(replica.node)) {
                 if !node.standing.takes_replicas() {
-                    obstacles.insert(node.node, ("is", node.standing.name()));
+                    obstacles.insert(node.node, ("is", node.standing_label()));
                 } else if node.is_silent() {
-                    obstacles.insert(node.node, ("is", "silent"));
+                    obstacles.insert(node.node, ("is", "down"));
                 } else if node.room_bytes.is_some_and(|room| room <= shard.data_bytes.unwrap_or(0) / 2) {
                     obstacles.insert(node.node, ("is low on", "disk space"));
                 }

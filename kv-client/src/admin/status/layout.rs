@@ -19,9 +19,6 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// The error message shown as a member's status when a different node responds at that member's address.
-pub const ADDRESS_TAKEN: &str = "another node has its address";
-
 /// The lowest cluster feature level that supports membership changes.
 const MEMBERSHIP_CHANGE_LEVEL: u32 = 2;
 
@@ -71,7 +68,8 @@ pub enum Standing {
     Active,
     /// The node's replicas and leaderships are being moved to other nodes. The node remains a member.
     Draining,
-    /// The node was unresponsive for long enough that its replicas are being rebuilt on other nodes.
+    /// The node was unresponsive for long enough that its replicas are being rebuilt on other nodes. It keeps this
+    /// state for a while after it comes back: see [`Node::is_rejoining`].
     Dead,
     /// The node is being removed. It leaves the cluster once it holds no replicas.
     Leaving,
@@ -127,6 +125,8 @@ pub struct Node {
     pub asked_at: String,
     /// The status that the node reported, or the reason it couldn't be fetched.
     pub report: std::result::Result<NodeReport, String>,
+    /// Whether the status couldn't be fetched because a different node responds at this node's address.
+    pub(crate) is_address_taken: bool,
     /// The Git commit that the node's binary was built from, or `None` if unknown.
     pub commit: Option<String>,
     /// Whether any shard leader is in contact with the node, or `None` if no leader reported on it.
@@ -169,7 +169,31 @@ impl Node {
     /// replace it.
     #[must_use]
     pub fn is_address_taken(&self) -> bool {
-        self.report.as_ref().is_err_and(|reason| reason == ADDRESS_TAKEN)
+        self.is_address_taken
+    }
+
+    /// Returns whether the node was declared dead, but has come back. It serves the replicas that it still has, but its
+    /// state remains [`Standing::Dead`], and it gets no new replicas, until it has been up for as long as it was down.
+    #[must_use]
+    pub fn is_rejoining(&self) -> bool {
+        self.standing == Standing::Dead && !self.is_silent() && !self.is_unreachable
+    }
+
+    /// Returns whether the node keeps its replicas, rather than having them moved to other nodes.
+    pub(crate) fn keeps_replicas(&self) -> bool {
+        self.standing.takes_replicas() || self.is_rejoining()
+    }
+
+    /// Describes the node's membership state for an operator. Scripts get [`Standing::name`] instead.
+    #[doc(hidden)] // Used by the binaries in this repository.
+    #[must_use]
+    pub fn standing_label(&self) -> &'static str {
+        match self.standing {
+            Standing::Dead if self.is_rejoining() => "rejoining",
+            Standing::Dead => "declared dead",
+            Standing::Filling => "rebalancing",
+            other => other.name(),
+        }
     }
 
     /// Returns whether the node has enough disk space for a replica of the shard, assuming that it does if its capacity

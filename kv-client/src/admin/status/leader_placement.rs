@@ -55,7 +55,10 @@ mod tests {
     use kv_proto::v1;
 
     use super::*;
-    use crate::admin::status::report::{NodeQueryResult, NodeResponse};
+    use crate::{
+        admin::status::report::{NodeQueryResult, NodeResponse},
+        net::transport::NotConnected,
+    };
 
     /// Returns the status response of a node that runs this build and reports node 1 as the meta shard's leader.
     fn status() -> v1::StatusResponse {
@@ -84,8 +87,8 @@ mod tests {
                 weight: 1,
             });
             let answer = status.map(|status| NodeResponse { status, map: None, request_span: UNIX_EPOCH..UNIX_EPOCH });
-            let answer = answer.ok_or_else(|| "it is silent".to_owned());
-            responses.insert(node, NodeQueryResult { address: String::new(), answer, is_denied: false });
+            let answer = answer.ok_or(NotConnected::Closed);
+            responses.insert(node, NodeQueryResult { address: String::new(), answer });
         }
         Layout::new(&map, &responses)
     }

@@ -28,15 +28,15 @@ use kv_proto::{
 use tokio::time::timeout;
 
 use self::{
-    layout::{ADDRESS_TAKEN, Layout},
+    layout::Layout,
     report::{
         ClusterStatus, Followed, NodeDetail, NodeQueryResult, NodeResponse, NodeStatus, ReplicaReport, ReplicaStatus,
-        Role, ShardStatus, report,
+        Role, ShardStatus, query_failure, report,
     },
 };
 use crate::{
     model::error::{Error, ErrorKind},
-    net::{cluster::Cluster, dial::dialer::Dialer, topology::refresh::describe, transport::NotConnected},
+    net::{cluster::Cluster, dial::dialer::Dialer, transport::NotConnected},
 };
 
 /// The detailed state of a cluster, returned by [`Client::detailed_status`](crate::Client::detailed_status).
@@ -135,13 +135,14 @@ pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTre
         if let Some(responses) = responses.get_mut(&node.node)
             && responses.answer.as_ref().is_ok_and(|answer| !is_from(node, &answer.status))
         {
-            responses.answer = Err(ADDRESS_TAKEN.to_owned());
+            responses.answer = Err(NotConnected::AddressTaken);
         }
     }
 
-    match responses.values().find(|responses| responses.is_denied).map(|responses| &responses.answer) {
-        Some(Err(reason)) if responses.values().all(|responses| responses.answer.is_err()) => {
-            Err(Error::not_applied(ErrorKind::Denied, reason.clone()))
+    let mut answers = responses.values().map(|responses| &responses.answer);
+    match answers.clone().find(|answer| matches!(answer, Err(NotConnected::Denied(_)))) {
+        Some(Err(denial)) if answers.all(Result::is_err) => {
+            Err(Error::not_applied(ErrorKind::Denied, denial.to_string()))
         }
         _ => Ok((map, responses)),
     }
@@ -165,7 +166,6 @@ async fn query_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap
     };
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
         let answer = query_node(&address, &cluster.dialer).await;
-        let is_denied = matches!(answer, Err(NotConnected::Denied(_)));
         // The node may have moved, so try its advertised address. Otherwise only key operations would detect the move,
         // and a monitoring client sends none.
         if !answer.as_ref().is_ok_and(|answer| answer.status.node == node.0)
@@ -176,9 +176,9 @@ async fn query_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap
         {
             cluster.routing.node_failed_at(node, &address);
             cluster.routing.node_answered_at(node, &announced);
-            return (node, NodeQueryResult { address: announced, answer: Ok(there), is_denied: false });
+            return (node, NodeQueryResult { address: announced, answer: Ok(there) });
         }
-        (node, NodeQueryResult { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })
+        (node, NodeQueryResult { address, answer })
     });
     let answers = join_all(asked).await;
     responses.extend(answers);
@@ -194,7 +194,7 @@ pub(super) fn detail(
     let mut nodes = Vec::with_capacity(map.nodes.len());
     let mut details = BTreeMap::new();
     for (node, responses) in map.nodes.iter().filter_map(|node| Some((node, responses.get(&node.node)?))) {
-        let report = responses.answer.as_ref().map_err(Clone::clone).map(|NodeResponse { status, .. }| {
+        let report = responses.answer.as_ref().map_err(ToString::to_string).map(|NodeResponse { status, .. }| {
             let commit = Some(status.commit.clone()).filter(|commit| !commit.is_empty());
             let host_members = (status.host_members > 0).then_some(status.host_members as usize);
             let snapshots = status.snapshots.map(|count| count as usize);
@@ -278,7 +278,7 @@ async fn query_node(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotC
             other.topology(dialer.request(TopologyRequest::default())),
         )
         .await;
-        let status = status.map_err(|status| describe(&status))?.into_inner();
+        let status = status.map_err(|status| query_failure(&status))?.into_inner();
         // A node that is not bootstrapped yet returns a status, but no shard map.
         let map = topology.ok().and_then(|topology| topology.into_inner().map);
         Ok(NodeResponse { status, map, request_span: began..SystemTime::now() })

@@ -8,6 +8,8 @@ use kv_core::{
 };
 use kv_proto::v1;
 
+use crate::admin::format::count;
+
 /// The changes that a cluster is about to make automatically, as reported by the meta shard's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -67,15 +69,19 @@ impl Outlook {
     /// Describes how long a node has been unresponsive and whether it will be replaced. Returns `None` if the node is
     /// not listed as unresponsive.
     pub(super) fn describe_unresponsive(&self, node: NodeId, takes_replicas: bool) -> Option<String> {
-        let minutes = self.silent.get(&node)?;
+        let downtime = match *self.silent.get(&node)? {
+            0 => "under a minute".to_owned(),
+            minutes => format!("{} of the last hour", count(minutes.into(), "minute")),
+        };
+        let limit = count(self.repair_minutes.into(), "minute");
         let consequence = match self.hold {
             _ if !takes_replicas => "",
-            None => &format!("; at {} its replicas are rebuilt where other nodes can take them", self.repair_minutes),
+            None => &format!("; after {limit}, its replicas move to other nodes, if any can take them"),
             Some(RepairHold::Paused) => "; repairs wait for `kv config unset repair-paused`",
             Some(RepairHold::Replacing) => "; its repair waits for that of another node",
-            Some(RepairHold::ZoneSilent) => "; a whole zone is silent, so only `kv node remove` replaces it",
-            Some(RepairHold::ManySilent) => "; many nodes are silent, so only `kv node remove` replaces it",
+            Some(RepairHold::ZoneSilent) => "; a whole zone is down, so only `kv node remove` replaces it",
+            Some(RepairHold::ManySilent) => "; many nodes are down, so only `kv node remove` replaces it",
         };
-        Some(format!("node {node} has been silent for {minutes} of the last 60 minutes{consequence}"))
+        Some(format!("node {node} has been down for {downtime}{consequence}"))
     }
 }

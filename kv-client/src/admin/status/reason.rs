@@ -36,6 +36,11 @@ pub enum Reason {
         /// The unresponsive nodes that the cluster change is waiting for.
         nodes: Vec<NodeId>,
     },
+    /// The nodes that could take a replica have come back after they were declared dead, and are not active yet.
+    Rejoining {
+        /// The nodes that the cluster change is waiting for.
+        nodes: Vec<NodeId>,
+    },
     /// The nodes needed for the cluster change are running, but other nodes can't reach them.
     Unreachable {
         /// The broken network links between nodes that block the cluster change.
@@ -107,6 +112,7 @@ impl Reason {
                 | Self::DisksFull { .. }
                 | Self::NoLeader { .. }
                 | Self::Silent { .. }
+                | Self::Rejoining { .. }
                 | Self::Unreachable { .. }
         )
     }
@@ -121,9 +127,10 @@ impl Reason {
 
             Self::NoLeader { silent } if silent.is_empty() => "there is no leader".to_owned(),
             Self::NoLeader { silent } => {
-                format!("there is no leader, and {} {} silent", node_names(silent), are(silent))
+                format!("there is no leader, and {} {} down", node_names(silent), are(silent))
             }
-            Self::Silent { nodes } => format!("{} {} silent", node_names(nodes), are(nodes)),
+            Self::Silent { nodes } => format!("{} {} down", node_names(nodes), are(nodes)),
+            Self::Rejoining { nodes } => format!("{} {} back, but not active yet", node_names(nodes), are(nodes)),
             Self::Unreachable { links } => links.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
             Self::DisksFull { nodes } => format!("too little free disk space on {}", node_names(nodes)),
 
@@ -189,7 +196,7 @@ pub(crate) fn percent(part: u64, whole: u64) -> u8 {
 }
 
 /// Formats per-shard progress reports as sentences. Shards with the same reason share one sentence, such as "shards 1
-/// and 2 wait: node 1 is silent".
+/// and 2 wait: node 1 is down".
 pub(crate) fn sentences(steps: &[Step]) -> Vec<String> {
     let mut groups: Vec<(&Reason, Vec<ShardId>)> = Vec::new();
     for step in steps {

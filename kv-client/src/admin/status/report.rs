@@ -8,6 +8,8 @@ use std::{
 use kv_core::types::{ClusterId, MapVersion, NodeId, Revision, ShardId};
 use kv_proto::v1;
 
+use crate::net::{topology::refresh::describe, transport::NotConnected};
+
 /// The state of a cluster, returned by [`Client::status`](crate::Client::status).
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
@@ -182,9 +184,17 @@ pub(crate) struct NodeQueryResult {
     /// The address at which the node was queried. Empty if no address is known.
     pub(crate) address: String,
     /// The node's response, or the reason the query failed.
-    pub(crate) answer: Result<NodeResponse, String>,
-    /// Whether the query failed because the client doesn't have the required permission.
-    pub(crate) is_denied: bool,
+    pub(crate) answer: Result<NodeResponse, NotConnected>,
+}
+
+/// Returns the reason why a status call failed.
+#[must_use]
+pub fn query_failure(status: &tonic::Status) -> NotConnected {
+    // Only a local transport error has a source. Its text, such as "http2 error", means nothing to an operator.
+    match std::error::Error::source(status) {
+        Some(_) => NotConnected::Unreachable("the connection was lost".to_owned()),
+        None => describe(status),
+    }
 }
 
 /// A node's response to a status query.

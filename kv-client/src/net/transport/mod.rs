@@ -69,6 +69,8 @@ pub enum NotConnected {
     Plain,
     /// One side rejected the other's certificate or credentials. A retry would fail in the same way.
     Denied(String),
+    /// A different node responds at a member's address.
+    AddressTaken,
 }
 
 impl fmt::Display for NotConnected {
@@ -77,6 +79,7 @@ impl fmt::Display for NotConnected {
             Self::Unreachable(reason) | Self::Denied(reason) => reason,
             Self::Closed => "it closed the connection during the TLS handshake: it is busy, or runs without TLS",
             Self::Plain => "it answers without TLS: start it with --tls-cert, or connect without TLS",
+            Self::AddressTaken => "another node has its address",
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Decides on each tick whether the node is ready to receive traffic.
 
+use kv_client::admin::format::shard_names;
 use kv_core::{
     io::Input,
     node::{Node, ShardStatus},
@@ -80,7 +81,7 @@ impl Readiness {
         let not_serving = shards.iter().find_map(|shard| Some((shard.shard, not_serving_reason(shard)?)));
         let lags = || lagging.map(|shard| (shard, "has not caught up yet"));
         let unready = match not_serving.or_else(lags) {
-            Some((shard, what)) => Some(format!("the replica of shard {shard} {what}")),
+            Some((shard, what)) => Some(format!("its replica of {} {what}", shard_names(&[shard]))),
             None => (!has_addresses).then(|| "the map is missing node addresses".to_owned()),
         };
         self.has_been_ready |= unready.is_none();

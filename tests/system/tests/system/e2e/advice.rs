@@ -197,7 +197,7 @@ async fn lost_nodes_with_ids_are_replaced_as_the_node_and_the_status_say() {
 
     // The next lost node is replaced by a machine with different addresses.
     machines.wipe(1);
-    let advice = machines.until_output("kv status -o table", "node 2 is silent").await;
+    let advice = machines.until_output("kv status -o table", "node 2 is down. If").await;
     [machines.ports[1], machines.ports[4]] = free_ports().unwrap();
     machines.start(1, quoted(&advice, "kv-server serve --peers"));
     machines.until_output(&format!("{} -o table", quoted(&advice, "kv node remove 2")), "removed").await;

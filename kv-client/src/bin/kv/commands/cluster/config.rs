@@ -20,9 +20,9 @@ Settings:
                          never. A split can't be undone
   shards-per-node        A cluster that gains nodes splits shards until it has
                          this many for each node; 0 for never
-  repair-minutes         A node that is silent for this many minutes within an
+  repair-minutes         A node that is down for this many minutes within an
                          hour is replaced: 1 to 60
-  repair-paused          true: no silent node is replaced, not even by an empty
+  repair-paused          true: no lost node is replaced, not even by an empty
                          node at its address
   log-level              error, warn, info or debug
   slow-ms                A node leads no shard while it is both three times and

@@ -44,7 +44,8 @@ fn as_text(Checkup { findings, capacity, detail, .. }: &Checkup) -> String {
         [disk.node.to_string(), size(disk.data_bytes), size(disk.room_bytes), left]
     });
     let disks = table(["NODE", "DATA", "ROOM", "FULL IN"], rows.collect());
-    format!("{findings}\n{disks}\n\n{}\n{}", growth(capacity), tolerance(&detail.layout))
+    let room = "ROOM is at most half of the free space, because compaction needs the rest";
+    format!("{findings}\n{disks}\n\n{room}\n{}\n{}", growth(capacity), tolerance(&detail.layout))
 }
 
 fn growth(capacity: &Capacity) -> String {

@@ -266,7 +266,7 @@ fn confirm_fewer_replicas(forecast: &Forecast) -> Result<(), Exit> {
     }
     let them = if forecast.removed.len() == 1 { "it" } else { "them" };
     let silent = nodes_with_verb(forecast.silent.iter().copied(), "is", "are");
-    let although = silent.map_or_else(|| " anyway".to_owned(), |silent| format!(" although {silent} silent"));
+    let although = silent.map_or_else(|| " anyway".to_owned(), |silent| format!(" although {silent} down"));
     match input::prompt_yes_no(&format!("Remove {them}{although}?")) {
         true => Ok(()),
         false => Err(Exit::Failure("nothing was changed".to_owned())),
@@ -313,9 +313,10 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
 }
 
 fn row(name: String, node: &Node) -> [String; 12] {
-    let member_state = (node.standing != Standing::Active).then(|| node.standing.name());
+    let member_state = (node.standing != Standing::Active).then(|| node.standing_label());
     let contact = match &node.report {
-        Err(_) => "silent",
+        Err(_) if node.is_silent() => "down",
+        Err(_) => "no status",
         Ok(_) if node.is_unreachable => "unreachable",
         Ok(report) if report.ready => "ready",
         Ok(_) => "not ready",
@@ -351,6 +352,7 @@ fn as_json(layout: &Layout) -> Value {
             "zone": node.zone,
             "weight": node.weight,
             "standing": node.standing.name(),
+            "rejoining": node.is_rejoining(),
             "replicas": node.replicas,
             "leads": node.leads,
             "data_bytes": node.data_bytes,

@@ -83,7 +83,7 @@ pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
     let silent =
         nodes_with_verb(layout.nodes.iter().filter(|node| node.is_silent()).map(|node| node.node), "is", "are")?;
     Some(format!(
-        "{shards} no majority while {silent} silent\n    Bring silent nodes back. If they are permanently lost, stop \
+        "{shards} no majority while {silent} down\n    Bring them back. If they are permanently lost, stop \
          the others and run `kv-server recover` on their data directories. If transactions must stay atomic, restore a \
          backup into a new cluster instead."
     ))
@@ -171,11 +171,8 @@ fn node_note(layout: &Layout, node: &Node) -> Option<String> {
     Some(match node.standing {
         Standing::Dead if node.is_silent() => {
             format!(
-                "node {id} was silent for so long that it counts as dead; `kv node remove {id}` removes it permanently"
+                "node {id} was down for so long that it was declared dead; `kv node remove {id}` removes it permanently"
             )
-        }
-        Standing::Dead => {
-            format!("node {id} is back, and gets replicas once it has been up for as long as it was down")
         }
 
         Standing::Leaving if node.replicas == 0 => {
@@ -198,7 +195,7 @@ fn node_note(layout: &Layout, node: &Node) -> Option<String> {
             } else {
                 format!("add a node with {}, and ", layout.command_to_add_node())
             };
-            format!("node {id} is silent. If it is permanently lost, {first}run `kv node remove {id}`")
+            format!("node {id} is down. If it is permanently lost, {first}run `kv node remove {id}`")
         }
         Standing::Filling if node.is_unreachable => format!("node {id} gets no replicas until its peers reach it"),
         Standing::Filling if active_hosts == 2 && !is_planned => {

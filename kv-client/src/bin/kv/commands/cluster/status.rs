@@ -267,19 +267,23 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
     let id = node.node.to_string();
     let address = node.address.clone();
     let zone = node.zone.clone();
-    let standing = member_state(&cluster.layout, node.node).filter(|standing| *standing != Standing::Active);
-    let state = |state: &str| standing.map_or_else(|| s(state), |standing| format!("{state}, {}", standing.name()));
+    let member = cluster.layout.node(node.node);
+    let standing = member.filter(|member| member.standing != Standing::Active).map(Node::standing_label);
+    let state = |state: &str| standing.map_or_else(|| s(state), |standing| format!("{state}, {standing}"));
 
     match &node.report {
-        Err(reason) => [id, address, zone, state(reason), leads, s("-"), s("-"), s("-"), s("-")],
+        Err(reason) => {
+            let contact = if member.is_some_and(Node::is_silent) { "down" } else { "no status" };
+            [id, address, zone, state(&format!("{contact} ({reason})")), leads, s("-"), s("-"), s("-"), s("-")]
+        }
         Ok(report) => {
             let detail = cluster.nodes.get(&node.node);
             let ready = match detail.and_then(|detail| detail.caught_up) {
-                _ if cluster.layout.node(node.node).is_some_and(|node| node.is_unreachable) => "unreachable",
+                _ if member.is_some_and(|node| node.is_unreachable) => "unreachable",
                 _ if !report.ready => "not ready",
                 Some(false) => "catching up",
-                _ if cluster.layout.node(node.node).is_some_and(|node| node.is_stalled) => "stalled",
-                _ if cluster.layout.node(node.node).is_some_and(|node| node.is_slow) => "slow",
+                _ if member.is_some_and(|node| node.is_stalled) => "stalled",
+                _ if member.is_some_and(|node| node.is_slow) => "slow",
                 _ => "ready",
             };
 
@@ -312,7 +316,7 @@ fn replica_text(replica: &ReplicaStatus) -> String {
         }
     };
     if let Some(followed) = &replica.followed {
-        notes.extend((!followed.active).then_some("silent"));
+        notes.extend((!followed.active).then_some("unreachable"));
         notes.extend(followed.snapshot.then_some("snapshot"));
     }
     match notes.is_empty() {
@@ -326,6 +330,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
     let nodes = status.nodes.iter().map(|node| {
         let mut object = node_json(node, detail.nodes.get(&node.node));
         object["standing"] = json!(member_state(&detail.layout, node.node).map(Standing::name));
+        object["rejoining"] = json!(detail.layout.node(node.node).is_some_and(Node::is_rejoining));
         object["stalled"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_stalled));
         object["slow"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_slow));
         object
