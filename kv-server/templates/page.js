@@ -1,6 +1,6 @@
 // Streams live updates for the screen named in the URL fragment. The login token is kept only in this module's memory.
 
-import { element, listKeys, startKeys } from "./keys.js";
+import { element, setPermissions, showKeys, startKeys } from "./keys.js";
 
 /** Time without data after which the stream counts as lost. The node sends data at least every two seconds. */
 const SILENCE_MS = 5000;
@@ -10,6 +10,7 @@ const live = element("live", HTMLElement);
 const login = element("login", HTMLFormElement);
 const notice = element("notice", HTMLElement);
 const keys = element("keys-screen", HTMLElement);
+const signOutButton = element("sign-out", HTMLButtonElement);
 let token = "";
 let following = new AbortController();
 
@@ -20,19 +21,32 @@ async function ask(path, options = {}) {
   const response = await fetch(path, { ...options, headers });
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({ detail: `status ${response.status}` }));
-  if (response.status === 401) {
-    token = "";
-    login.hidden = false;
-    show();
-    tell(problem.detail);
-  }
+  if (response.status === 401) signOut(problem.detail);
   throw new Error(problem.detail, { cause: response.status });
 }
 
-/** @param {string} text */
-function tell(text) {
+/**
+ * Forgets the token, clears the screens, and returns to the sign-in form.
+ * @param {string} reason
+ */
+function signOut(reason) {
+  token = "";
+  login.hidden = false;
+  setPermissions(undefined);
+  show();
+  tell(reason);
+}
+
+/**
+ * Shows a notice above the screen, and marks the screen as out of date. An empty text removes the notice.
+ * @param {string} text
+ * @param {"warning" | "busy"} tone
+ * @param {Node[]} links
+ */
+function tell(text, tone = "warning", links = []) {
   notice.hidden = !text;
-  if (notice.textContent !== text) notice.textContent = text;
+  notice.className = `banner ${tone}`;
+  if (notice.firstChild?.textContent !== text) notice.replaceChildren(text, ...links);
   live.classList.toggle("outdated", Boolean(text));
 }
 
@@ -74,11 +88,12 @@ async function read(path, left) {
     text = lines.pop() ?? "";
     const data = lines.findLast((line) => line.startsWith("data: "));
     if (data) {
-      const { html, title } = JSON.parse(data.slice(6));
+      const { html, title, permissions } = JSON.parse(data.slice(6));
       update(live, Object.assign(document.createElement("template"), { innerHTML: html }).content);
       document.title = `${title} · kv`;
       tell("");
-    } else if (lines.includes(":") && !live.hasChildNodes()) tell("This node does not belong to a cluster yet.");
+      setPermissions(permissions);
+    } else if (lines.includes(":") && !live.hasChildNodes()) tell("This node is starting, and waits for its cluster.", "busy");
   }
 }
 
@@ -91,12 +106,16 @@ async function follow(path, left) {
     const error = await read(path, left).catch((failure) => failure);
     if (left.aborted) return;
     document.title = "No contact · kv";
+    // The user lacks the permission to monitor the cluster.
+    if (error?.cause === 403 && token) return signOut(error.message);
     if (error?.cause === 400 || error?.cause === 403) {
       live.replaceChildren();
       document.title = "kv";
       return tell(error.message);
     }
-    tell(`No contact with this node${error?.cause ? ` (${error.message})` : ""}, so the page is out of date. Try the page of another node.`);
+    const links = [...live.querySelectorAll("#other-pages a")].map((link) => link.cloneNode(true));
+    const advice = links.length ? "" : " Try the page of another node.";
+    tell(`No contact with this node${error?.cause ? ` (${error.message})` : ""}, so the page is out of date.${advice}`, "warning", links);
     await new Promise((wake) => setTimeout(wake, RETRY_MS));
   }
 }
@@ -106,6 +125,7 @@ function show() {
   for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href") === `#${screen}` ? "page" : null;
   following.abort();
   following = new AbortController();
+  signOutButton.hidden = !token;
   keys.hidden = screen !== "keys" || !login.hidden;
   if (keys.hidden) keys.querySelector("dialog")?.close();
   if (!login.hidden) {
@@ -118,8 +138,8 @@ function show() {
     document.title = "kv";
     return live.classList.add("outdated");
   }
-  follow(`ui/events?screen=${encodeURIComponent(screen)}&${query}`, following.signal);
-  if (!keys.hidden) listKeys();
+  follow(`ui/events?screen=${encodeURIComponent(screen)}&${keys.hidden ? query : ""}`, following.signal);
+  if (!keys.hidden) showKeys(new URLSearchParams(query).get("prefix"));
 }
 
 document.addEventListener("submit", (event) => {
@@ -129,7 +149,6 @@ document.addEventListener("submit", (event) => {
     token = login.token.value.replace(/[^!-~]/g, "");
     login.reset();
     login.hidden = true;
-    keys.querySelector("tbody")?.replaceChildren();
     show();
   } else if (event.target instanceof HTMLFormElement && event.target.id === "jump") {
     const query = new URLSearchParams(location.hash.split("?")[1]);
@@ -137,6 +156,7 @@ document.addEventListener("submit", (event) => {
     location.hash = `shards?${query}`;
   }
 });
+signOutButton.onclick = () => signOut("");
 addEventListener("hashchange", show);
 document.addEventListener("visibilitychange", show);
 startKeys(ask);

@@ -9,7 +9,7 @@ from playwright.sync_api import Page, expect, sync_playwright
 # Each screen, with a text that only it has.
 SCREENS = {
     "overview": "Needs attention",
-    "nodes": "Sync p99",
+    "nodes": "Disk sync p99",
     "shards": "worst first",
     "keys": "Expires in",
     "topics": "Topics and consumer groups",

@@ -1,12 +1,14 @@
 """The page in Chromium."""
 
+import json
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from browser import SCREENS, tab, visit
-from launcher import Cluster, Failure
+from launcher import Cluster, Failure, fetch
 from playwright.sync_api import Page, Route, expect
 
 MARKUP = "<script>alert(1)</script>\"'><img src=x>"
@@ -19,6 +21,11 @@ def page() -> Iterator[Page]:
         opened.on("pageerror", lambda error: failures.append(error.message))
         yield opened
     assert not failures
+
+
+def sign_in(page: Page, token: str) -> None:
+    page.get_by_label("Token").fill(token)
+    page.keyboard.press("Enter")
 
 
 def test_each_screen_shows_markup_as_text_fits_a_phone_and_logs_nothing(page: Page) -> None:
@@ -45,12 +52,14 @@ def test_it_follows_lost_nodes_with_the_findings_of_the_doctor(page: Page) -> No
         page.goto(cluster.url(1))
         expect(page.locator("h1")).to_have_text("Healthy")
         expect(page.locator("path.n2")).not_to_have_count(0)
+        expect(page.locator(".ring")).to_contain_text("12 healthy")
         link = page.locator("#leaders a").first
         link.focus()
         cluster.kill(2)
-        expect(page.locator("#findings")).to_contain_text("No answer from node 2", timeout=2000)
+        expect(page.locator("#findings")).to_contain_text("No response from node 2", timeout=2000)
         expect(page.locator("path.n1, path.n3")).to_have_count(12)
         expect(link).to_be_focused()
+        expect(page.locator("#leaders").get_by_title("can reach it")).to_have_text("down")
         cluster.node(3).process.send_signal(signal.SIGSTOP)
         expect(page.locator("h1")).to_have_text("12 of 12 shards not served")
         ids = [finding["id"] for finding in cluster.kv("doctor")["findings"]]
@@ -71,7 +80,7 @@ def test_a_host_has_one_row_and_fails_as_one(page: Page) -> None:
         expect(page.locator("h1")).to_have_text("Healthy")
         expect(page.locator("path.n1, path.n2, path.n3")).to_have_count(12)
         cluster.kill(2)
-        expect(page.locator("#findings")).to_contain_text("No answer from node 2")
+        expect(page.locator("#findings")).to_contain_text("No response from node 2")
         expect(page.locator("path.n1, path.n3")).to_have_count(12)
         visit(page, "nodes")
         rows = page.locator("table").first.locator("tr:has(td)")
@@ -90,9 +99,11 @@ def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) ->
         cluster.kv("put", b"\xff", b"\xfe")
         page.goto(cluster.url(1) + "/#keys")
         page.get_by_text(key).click()
+        expect(page.get_by_label("Value")).to_be_editable()
         cluster.kv("put", key, "theirs", "--ttl", "5h")
         save("mine")
         expect(page.locator("output")).to_contain_text("has changed")
+        page.once("dialog", lambda question: question.accept())
         page.keyboard.press("Escape")
         expect(page.locator("#entries")).to_contain_text("theirs")
         page.get_by_role("button", name=key).click()
@@ -100,6 +111,7 @@ def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) ->
         cluster.until(lambda: cluster.kv("get", key)["value"] == "mine\nü")
 
         page.get_by_text("base64:/w==").click()
+        expect(page.get_by_text("Delete")).to_be_enabled()
         expect(page.get_by_text("Save")).to_be_disabled()
         page.once("dialog", lambda question: question.accept())
         page.get_by_text("Delete").click()
@@ -133,6 +145,9 @@ def test_an_edit_keeps_a_deadline_that_was_set_after_the_listing(page: Page, kee
 def test_a_slow_save_names_its_key_and_leaves_another_draft_alone(page: Page) -> None:
     held: list[Route] = []
 
+    def is_put(route: Route) -> bool:
+        return route.request.method == "PUT"
+
     def save_and_close(key: str) -> None:
         page.get_by_role("button", name=key).click()
         page.get_by_label("Value").fill("saved")
@@ -146,7 +161,7 @@ def test_a_slow_save_names_its_key_and_leaves_another_draft_alone(page: Page) ->
         for key in ("u/1", "u/2", "u/3"):
             cluster.kv("put", key, "first")
         page.goto(cluster.url(1) + "/#keys")
-        page.route("**/v1/keys?key=*", lambda route: held.append(route))
+        page.route("**/v1/keys?key=*", lambda route: held.append(route) if is_put(route) else route.continue_())
         save_and_close("u/1")
         save_and_close("u/3")
         page.get_by_role("button", name="u/2").click()
@@ -158,6 +173,7 @@ def test_a_slow_save_names_its_key_and_leaves_another_draft_alone(page: Page) ->
         expect(page.get_by_label("Value")).to_have_value("draft")
         expect(page.locator("output")).not_to_contain_text("u/1")
 
+        page.once("dialog", lambda question: question.accept())
         page.keyboard.press("Escape")
         visit(page, "nodes")
         held[1].abort()
@@ -203,10 +219,6 @@ def test_the_editor_does_not_change_the_keys_of_topics_and_blobs(page: Page, tmp
 
 
 def test_it_asks_for_a_token_and_shows_only_what_its_user_may_see(page: Page) -> None:
-    def sign_in(token: str) -> None:
-        page.get_by_label("Token").fill(token)
-        page.keyboard.press("Enter")
-
     with Cluster("abc", "--ui --http-data", secure=True) as cluster:
         cluster.kv("auth", "enable")
         # A user can have markup only in its prefixes.
@@ -215,19 +227,160 @@ def test_it_asks_for_a_token_and_shows_only_what_its_user_may_see(page: Page) ->
         cluster.kv("put", MARKUP, "own")
         cluster.kv("put", "other", "secret")
         page.goto(cluster.url(1))
-        sign_in("kv_wrong")
+        sign_in(page, "kv_wrong")
         expect(page.get_by_role("alert")).to_contain_text("token")
-        sign_in(cluster.kv("user", "add", "ann", "--monitor")["token"] + "\u200b ")
+        sign_in(page, cluster.kv("user", "add", "ann", "--monitor")["token"] + "\u200b ")
         expect(page.locator("h1")).to_have_text("Healthy")
         assert page.evaluate("localStorage.length + sessionStorage.length + document.cookie.length") == 0
         cluster.kv("user", "revoke", "ann")
         expect(page.locator("#live")).to_be_empty()
 
-        sign_in(cluster.kv("user", "add", "bob", "--read", MARKUP)["token"])
+        sign_in(page, cluster.kv("user", "add", "bob", "--read", MARKUP)["token"])
         expect(page.get_by_role("alert")).to_contain_text("bob")
+        expect(page.get_by_label("Token")).to_be_visible()
+
+        sign_in(page, cluster.kv("user", "add", "eve", "--monitor", "--read", MARKUP)["token"])
         visit(page, "keys")
-        expect(page.locator("#listed")).to_contain_text("bob may not")
-        page.get_by_label("Prefix").fill(MARKUP)
-        page.keyboard.press("Enter")
         expect(page.locator("#entries button")).to_have_text([MARKUP])
+        expect(page.locator("#readable button")).to_have_text([MARKUP])
+
+        page.get_by_role("button", name="Sign out").click()
+        expect(page.get_by_label("Token")).to_be_visible()
         expect(page.locator("#live")).to_be_empty()
+        expect(page.locator("main")).not_to_contain_text(MARKUP)
+
+
+def test_the_keys_screen_offers_only_what_its_user_may_do(page: Page) -> None:
+    with Cluster("a", "--ui --http-data --ui-write", secure=True) as cluster:
+        cluster.kv("auth", "enable")
+        for key in ("app/1", "u/1"):
+            cluster.kv("put", key, "first")
+        page.goto(cluster.url(1) + "/#keys")
+        sign_in(page, cluster.kv("user add reader --monitor --read app/ --read u/")["token"])
+        expect(page.locator("#readable button")).to_have_text(["app/", "u/"])
+        expect(page.locator("#entries button")).to_have_text(["app/1"])
+        expect(page.get_by_text("New key")).to_be_hidden()
+        page.get_by_role("button", name="app/1").click()
+        expect(page.locator("output")).to_contain_text("You may not change this key.")
+        expect(page.locator("dialog").get_by_role("button")).to_have_text(["Close"])
+        page.keyboard.press("Escape")
+
+        page.get_by_role("button", name="Sign out").click()
+        sign_in(page, cluster.kv("user add writer --monitor --read app/ --write u/")["token"])
+        page.get_by_role("button", name="u/", exact=True).click()
+        page.get_by_role("button", name="u/1").click()
+        page.get_by_label("Value").fill("second")
+        page.get_by_role("button", name="Save").click()
+        expect(page.locator("#results")).to_contain_text("Saving u/1: done.")
+
+        page.get_by_text("New key").click()
+        for key, cause in [("app/2", "writer may not"), ("u/" + "x" * 5000, "bytes")]:
+            page.get_by_label("Key").fill(key)
+            page.get_by_role("button", name="Save").click()
+            expect(page.locator("output")).to_contain_text(re.compile(f"{cause}.*\\. Nothing was changed\\.$"))
+
+
+def test_similar_keys_can_be_told_apart(page: Page) -> None:
+    long = "tenants/7c9e6679-7425-40de-944b-e07fc1f90ae7/sessions/" * 4
+    with Cluster("a", "--ui --http-data") as cluster:
+        for key in ("a", "a ", "a\u00a0", long):
+            cluster.kv("put", key, "value")
+        page.goto(cluster.url(1) + "/#keys")
+        keys = page.locator("#entries button")
+        expect(keys).to_have_text(["a", "a\\u{20}", "a\\u{a0}", long])
+        assert keys.last.evaluate("key => key.scrollWidth <= key.clientWidth")
+        expect(page.locator("#entries td:last-child").last).to_be_in_viewport()
+
+
+def test_a_listing_goes_back_and_keeps_its_prefix(page: Page) -> None:
+    with Cluster("a", "--ui --http-data") as cluster:
+        keys = ["a", *(f"b &?/{number}" for number in range(100, 201))]
+        cluster.import_lines(json.dumps({"key": key, "value": ""}).encode() + b"\n" for key in keys)
+        page.goto(cluster.url(1) + "/#keys")
+        first = page.locator("#entries button").first
+        expect(first).to_have_text("a")
+        page.get_by_label("Prefix").fill("b &?/")
+        page.keyboard.press("Enter")
+        expect(first).to_have_text("b &?/100")
+        for button, number in [("Next", 150), ("Next", 200), ("Previous", 150), ("Previous", 100)]:
+            page.get_by_text(f"{button} page").click()
+            expect(first).to_have_text(f"b &?/{number}")
+        expect(page.get_by_text("Previous page")).to_be_hidden()
+
+        visit(page, "nodes")
+        visit(page, "keys")
+        page.reload()
+        expect(first).to_have_text("b &?/100")
+        expect(page.get_by_label("Prefix")).to_have_value("b &?/")
+
+
+def test_the_editor_opens_the_current_value_and_asks_before_it_discards_a_draft(page: Page) -> None:
+    with Cluster("a", "--ui --http-data --ui-write") as cluster:
+        for key in ("changed", "deleted"):
+            cluster.kv("put", key, "listed")
+        page.goto(cluster.url(1) + "/#keys")
+        expect(page.locator("#entries button")).to_have_count(2)
+        cluster.kv("put", "changed", "\ufeffcurrent")
+        cluster.kv("del", "deleted")
+
+        page.get_by_role("button", name="deleted").click()
+        expect(page.locator("output")).to_contain_text("no longer exists")
+        expect(page.get_by_role("button", name="Save")).to_be_disabled()
+        page.keyboard.press("Escape")
+
+        page.get_by_role("button", name="changed").click()
+        expect(page.get_by_label("Value")).to_have_value("\ufeffcurrent")
+        page.get_by_label("Value").fill("draft")
+        # Playwright declines each confirmation.
+        for _ in range(3):
+            page.keyboard.press("Escape")
+        page.get_by_role("button", name="Close").click()
+        page.get_by_role("button", name="Save").click()
+        expect(page.locator("#results")).to_contain_text("Saving changed: done.")
+        assert cluster.kv("get", "changed")["value"] == "draft"
+
+
+def test_the_screens_agree_on_leaders_and_a_lost_page_links_to_the_others(page: Page) -> None:
+    with Cluster("abc", "--ui") as cluster:
+        page.goto(cluster.url(1))
+        expect(page.locator("#leaders a")).to_contain_text(["leads 4"] * 3)
+        visit(page, "nodes")
+        expect(page.locator("table").first.locator("td:nth-child(5)")).to_have_text(["4"] * 3)
+
+        cluster.kill(1)
+        links = page.get_by_role("alert").get_by_role("link")
+        expect(links).to_have_text(["Open node 2", "Open node 3"])
+        links.last.click()
+        expect(page.locator("#live")).to_contain_text("from node 3")
+
+
+def test_the_topics_return_after_an_outage(page: Page) -> None:
+    with Cluster("abc", "--ui --http-data") as cluster:
+        cluster.kv("topic create jobs --group workers")
+        cluster.kill(2, 3)
+        page.goto(cluster.url(1) + "/#topics")
+        expect(page.locator("#live")).to_contain_text("can't be listed")
+        for number in (2, 3):
+            cluster.node(number).start()
+        expect(page.get_by_text("workers")).to_be_visible()
+
+
+def test_a_new_cluster_raises_no_alarm(page: Page) -> None:
+    # A `with` block would start all nodes, and wait for them.
+    cluster = Cluster("abc", "--ui")
+    try:
+        first = cluster.add(f"--node 1 {cluster.address_flags(1)}")
+        cluster.until(lambda: fetch(first.http, "/"))
+        page.goto(cluster.url(1))
+        expect(page.get_by_role("alert")).to_contain_text("starting")
+        page.evaluate("""() => {
+            window.alarms = [];
+            const record = () => live.querySelectorAll("article.critical").forEach((it) => alarms.push(it.textContent));
+            new MutationObserver(record).observe(live, { childList: true, subtree: true });
+        }""")
+        for number in (2, 3):
+            cluster.add(f"--node {number} {cluster.address_flags(number)}")
+        expect(page.locator("h1")).to_have_text("Healthy")
+        assert page.evaluate("alarms") == []
+    finally:
+        cluster.__exit__(None)

@@ -1047,6 +1047,9 @@ pub struct Vitals {
     /// it acknowledges no writes and must not be stopped.
     #[prost(bool, tag = "31")]
     pub lacks_files: bool,
+    /// The port on which the node serves the web UI, or 0 if it does not.
+    #[prost(uint32, tag = "32")]
+    pub ui_port: u32,
 }
 /// Summarizes a recurring disruption of a node, such as frequent elections, restarts or broken connections.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

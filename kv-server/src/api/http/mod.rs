@@ -40,6 +40,7 @@ use axum::{
     middleware::{Next, from_fn, from_fn_with_state, map_request, map_response},
     response::{IntoResponse, Response},
     routing::{any, get},
+    serve::Listener,
 };
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -71,6 +72,9 @@ const KEEP_ALIVE: &str = "timeout=5";
 pub(crate) async fn serve(listener: PortListener, sites: Sites, shared: Arc<Shared>, serves_data: DropGuard) {
     let slots = Slots::new(listener.connections_max(), &shared.clients.memory);
     let page = sites.has_page.then(|| Page::start(&sites, &shared));
+    if let Some(address) = listener.local_addr().ok().filter(|_| sites.has_page) {
+        shared.vitals.ui_port.get_or_init(|| address.port());
+    }
     let files = page.as_ref().map_or_else(page::disabled_routes, Page::files);
     let api = Arc::new(Api { gateway: Gateway::new(&shared), slots, page });
 

@@ -28,6 +28,8 @@ const SLOW_MAX: usize = 20;
 #[derive(Default)]
 pub(crate) struct Vitals {
     pub(crate) disruptions: Disruptions,
+    /// The port on which the node serves the web UI, if it does.
+    pub(crate) ui_port: std::sync::OnceLock<u16>,
     rates: Mutex<Rates>,
     busiest: Mutex<HotspotSampler>,
     growth: Mutex<Growth>,
@@ -66,6 +68,7 @@ impl Vitals {
     /// Converts these statistics to a `v1::Vitals` protobuf message. The message's other fields keep their defaults.
     pub(crate) fn to_wire(&self) -> v1::Vitals {
         let mut vitals = v1::Vitals { slow: lock(&self.slow).iter().cloned().collect(), ..v1::Vitals::default() };
+        vitals.ui_port = self.ui_port.get().map_or(0, |port| (*port).into());
         lock(&self.rates).fill(&mut vitals);
         lock(&self.busiest).fill(&mut vitals);
         (vitals.growth_bytes_per_day, vitals.growth_seconds) = lock(&self.growth).per_day().unwrap_or_default();

@@ -76,6 +76,35 @@ async fn it_works_without_any_leader_and_shows_markup_as_text() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_node_that_is_back_is_not_shown_as_dead() {
+    // Shorten the failure detector's "minute" to one second.
+    let (mut cluster, caller) = start_with(3, |config| {
+        config.ui = true;
+        config.settings.silence_ticks = 20;
+    })
+    .await;
+    let admin = cluster.client().await.unwrap().admin();
+    // The cluster's level rises only while all its nodes run.
+    until(async || admin.set("repair-minutes", "3").await).await;
+    cluster.kill(3).unwrap();
+    read_until_shown(&mut open(&caller, "overview").await, "bring node 3 back").await;
+
+    // Stop the count of minutes, so that node 3 doesn't become active during the test.
+    (1..=2).for_each(|node| cluster.kill(node).unwrap());
+    for node in 1..=3 {
+        cluster.configure(node, |config| config.settings.silence_ticks = 1 << 30).unwrap();
+        cluster.restart(node).unwrap();
+    }
+    cluster.ready().await.unwrap();
+
+    let overview = read_until_shown(&mut open(&Caller::of(&cluster, 1), "overview").await, "node 3 is back").await;
+    assert!(overview.contains(">rejoining<"), "{overview}");
+    assert!(!overview.contains("dead"), "{overview}");
+    assert!(!overview.to_lowercase().contains("add a node"), "{overview}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_user_with_monitor_permission_sees_the_cluster_and_only_its_own_prefixes() {
     let cluster = TestCluster::start_secure_with(2, None, |config| {
         with_data(config);

@@ -14,14 +14,14 @@ pub(super) const POINTS_MAX: usize = 60;
 /// The health of a shard, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
-    Whole,
+    Healthy,
     Changing,
     Degraded,
     Unserved,
 }
 
 impl State {
-    pub(super) const ALL: [Self; 4] = [Self::Whole, Self::Changing, Self::Degraded, Self::Unserved];
+    pub(super) const ALL: [Self; 4] = [Self::Healthy, Self::Changing, Self::Degraded, Self::Unserved];
 
     /// Returns the CSS class that sets this state's colour.
     pub(super) fn class(self) -> &'static str {
@@ -29,7 +29,7 @@ impl State {
     }
 
     pub(super) fn name(self) -> &'static str {
-        ["whole", "changing", "degraded", "no leader"][self as usize]
+        ["healthy", "changing", "degraded", "no leader"][self as usize]
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) fn ring(shards: Vec<RingSegment>) -> Vec<RingSegment> {
     if shards.len() <= ARCS_MAX {
         return shards;
     }
-    let mut states = [State::Whole; DEGREES];
+    let mut states = [State::Healthy; DEGREES];
     for shard in shards {
         let degree = |turns: f64| ((turns * DEGREES as f64) as usize).min(DEGREES - 1);
         (degree(shard.turns.0)..=degree(shard.turns.1)).for_each(|at| states[at] = states[at].max(shard.state));
@@ -103,13 +103,13 @@ mod tests {
     #[test]
     fn one_bad_shard_of_thousands_shows() {
         let shards = (0..4_096).map(|shard: u64| {
-            let state = if shard == 1_025 { State::Unserved } else { State::Whole };
+            let state = if shard == 1_025 { State::Unserved } else { State::Healthy };
             RingSegment::new(&(shard << 52..=(shard << 52) + ((1 << 52) - 1)), state, ShardId(shard), None)
         });
         let pieces = ring(shards.collect());
         assert_eq!(
             Vec::from_iter(pieces.iter().map(|piece| piece.state)),
-            [State::Whole, State::Unserved, State::Whole]
+            [State::Healthy, State::Unserved, State::Healthy]
         );
         assert_eq!(pieces[1].turns, (0.25, 0.25 + 1.0 / 360.0));
     }

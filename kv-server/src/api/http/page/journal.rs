@@ -8,7 +8,10 @@ use std::{
 };
 
 use kv_client::admin::format::{node_names, shard_names};
-use kv_core::{shard_map::ShardMap, types::NodeId};
+use kv_core::{
+    shard_map::{ShardMap, Standing},
+    types::NodeId,
+};
 use tokio::time::sleep;
 
 use crate::{
@@ -73,11 +76,12 @@ fn changes(before: &ShardMap, now: &ShardMap) -> Vec<String> {
     let joined = now.nodes.iter().filter(|node| before.node(node.node).is_none());
     let mut events: Vec<_> = joined.map(|node| format!("node {} joined", node.node)).collect();
     for node in before.nodes.iter().map(|node| node.node) {
-        let member_state = now.members.standing(node);
-        events.extend(
-            (member_state != before.members.standing(node))
-                .then(|| format!("node {node} is {member_state:?}").to_lowercase()),
-        );
+        events.push(match now.members.standing(node) {
+            unchanged if unchanged == before.members.standing(node) => continue,
+            Standing::Dead => format!("node {node} was declared dead"),
+            Standing::Filling => format!("node {node} is receiving its share of the replicas"),
+            other => format!("node {node} is {other:?}").to_lowercase(),
+        });
     }
     let new: Vec<_> = now.shards.iter().map(|row| row.shard).filter(|shard| before.row(*shard).is_none()).collect();
     events.extend((!new.is_empty()).then(|| format!("a split created {}", shard_names(&new))));

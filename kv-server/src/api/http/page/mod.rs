@@ -152,7 +152,12 @@ impl Page {
             topics,
         };
         let html = screens::render(view, wanted, &viewer, &self.journal);
-        format!("event: screen\ndata: {}\n", line(&json!({ "html": html, "title": view.headline() })))
+        let prefixes = Vec::from_iter(caller.readable_prefixes(security).iter().map(|prefix| {
+            let is_writable = caller.is_permitted(security, Need::Write(prefix));
+            json!({ "prefix": String::from_utf8_lossy(prefix), "writable": is_writable })
+        }));
+        let data = json!({ "html": html, "title": view.headline(), "permissions": prefixes });
+        format!("event: screen\ndata: {}\n", line(&data))
     }
 }
 

@@ -29,6 +29,9 @@ const QUICK_POLLS: u32 = 4;
 /// How long the web UI's connections to other nodes and its chart history are kept after the last viewer disconnects. A
 /// viewer also disconnects briefly whenever they switch screens.
 const LINGER: Duration = Duration::from_secs(2);
+/// How long a starting node withholds the cluster's status while any node is not ready. Until the first elections are
+/// over, a new cluster looks like one that has lost its quorum.
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct StatusPoller {
@@ -49,6 +52,11 @@ impl StatusPoller {
     }
 
     pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
+        while shared.view.map().is_none() {
+            sleep(PERIOD_MIN / 4).await;
+        }
+        let grace_ends = Instant::now() + STARTUP_GRACE;
+
         loop {
             self.opened.notified().await;
             let mut connections = BTreeMap::new();
@@ -67,7 +75,7 @@ impl StatusPoller {
                 let replicas: usize = map.map().shards.iter().map(|row| row.replicas.len()).sum();
                 quick = quick.saturating_sub(1);
                 due = began + PERIOD_PER_REPLICA * replicas as u32;
-                self.publish(&shared, map, &mut connections).await;
+                self.publish(&shared, map, &mut connections, began < grace_ends).await;
                 sleep_until(began + PERIOD_MIN).await;
             }
             self.views.send_replace(None);
@@ -79,6 +87,7 @@ impl StatusPoller {
         shared: &Arc<Shared>,
         map: Arc<CheckedMap>,
         connections: &mut BTreeMap<NodeId, Option<Connection>>,
+        is_starting: bool,
     ) {
         let nodes = &map.map().nodes;
         *connections = nodes.iter().map(|node| (node.node, connections.remove(&node.node).flatten())).collect();
@@ -87,9 +96,13 @@ impl StatusPoller {
             .zip(connections.values_mut())
             .map(|(node, connection)| poll_node(shared, node, connection))
             .collect();
-        let answers = join_all(questions).await.into_iter().collect();
-        let (cluster, node) = (shared.identity.cluster_id(), shared.identity.node());
+        let answers: BTreeMap<_, _> = join_all(questions).await.into_iter().collect();
         let before = self.views.borrow().clone();
+        if is_starting && before.is_none() && answers.values().flatten().any(|(status, _)| !status.ready) {
+            return;
+        }
+
+        let (cluster, node) = (shared.identity.cluster_id(), shared.identity.node());
         // With thousands of shards, building the view would block the event loop.
         if let Ok(view) = spawn_blocking(move || View::new(cluster, node, map.map(), answers, before.as_deref())).await
         {

@@ -9,7 +9,7 @@ use std::{
 use askama::Template;
 use kv_client::{
     ReplicaStatus, ShardStatus,
-    admin::{Node, Shard, doctor::quantile, format},
+    admin::{Node, Shard, Standing, doctor::quantile, format},
     text::shown,
 };
 use kv_core::{
@@ -133,6 +133,14 @@ impl Screen<'_> {
         (!all.is_empty()).then(|| (Traffic::of(all), syncs))
     }
 
+    /// Returns the host name and port of another node's web UI, if that node serves one. The host name is the one that
+    /// the node advertises to clients.
+    fn ui_address(&self, node: &Node) -> Option<String> {
+        let port = self.view.vitals.get(&node.node)?.ui_port;
+        let (host, _) = node.client_address.rsplit_once(':')?;
+        (port != 0 && node.node != self.view.node).then(|| format!("{host}:{port}"))
+    }
+
     /// Returns the CSS colour class of a node. Nodes that run in the same server process share a colour.
     fn colour(&self, node: &NodeId) -> String {
         format!("n{}", self.view.layout().host_of(*node).0 % COLOURS)
@@ -214,16 +222,19 @@ impl Screen<'_> {
     }
 }
 
-/// Returns a node's health state, which determines its colour, and a short label.
-fn condition(node: &Node) -> (State, &'static str) {
-    match &node.report {
-        Err(_) if node.is_silent() => (State::Unserved, "silent"),
-        Err(_) => (State::Degraded, "no answer"),
-        Ok(_) if node.is_unreachable => (State::Unserved, "cut off"),
-        Ok(report) if !report.ready => (State::Degraded, "not ready"),
-        Ok(_) if node.is_slow => (State::Degraded, "slow"),
-        Ok(_) if node.standing.name() != "active" => (State::Changing, node.standing.name()),
-        Ok(_) => (State::Whole, "up"),
+/// Returns a node's health state, which determines its colour, a short label, and a tooltip that explains the label.
+fn condition(node: &Node) -> (State, &'static str, &'static str) {
+    let changing = |tooltip| (State::Changing, node.standing_label(), tooltip);
+    match (&node.report, node.standing) {
+        _ if node.is_silent() => (State::Unserved, "down", "Neither this node nor any shard's leader can reach it."),
+        (Err(_), _) => (State::Degraded, "no status", "It replicates data, but this node can't fetch its status."),
+        _ if node.is_unreachable => (State::Unserved, "unreachable", "It runs, but most nodes can't connect to it."),
+        (Ok(report), _) if !report.ready => (State::Degraded, "not ready", "It runs, but doesn't serve clients."),
+        _ if node.is_slow => (State::Degraded, "slow", "It is much slower than its peers, so it leads no shards."),
+        (_, Standing::Active) => (State::Healthy, "up", "It serves clients."),
+        (_, Standing::Dead) => changing("It is back after a long outage, and gets no new replicas yet."),
+        (_, Standing::Filling) => changing("It is receiving its share of the replicas."),
+        _ => changing("Its replicas move to other nodes."),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{access::Caller, api::gateway::Gateway};
 /// Maximum number of topics shown in the web UI. The first ones by name are shown.
 const TOPICS_MAX: usize = 100;
 /// Minimum delay between two refreshes of the web UI's topic list. Since a refresh queries all shards, the delay is
-/// also at least `POLL_INTERVAL_FACTOR` times the duration of the last refresh.
+/// also at least `POLL_INTERVAL_FACTOR` times the usual duration of a refresh.
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(3);
 const POLL_INTERVAL_FACTOR: u32 = 10;
 
@@ -33,26 +33,30 @@ pub(super) struct Topics {
 pub(super) fn follow(gateway: Gateway, caller: Caller) -> watch::Receiver<Topics> {
     let (sender, receiver) = watch::channel(Topics { rows: Vec::new(), notes: vec!["Reading…".to_owned()] });
     tokio::spawn(async move {
+        let mut previous = Duration::ZERO;
         while !sender.is_closed() {
             let began = Instant::now();
-            sender.send_replace(read(&gateway, &caller, &sender).await);
-            sleep(POLL_INTERVAL_MIN.max(POLL_INTERVAL_FACTOR * began.elapsed())).await;
+            let topics = read(&gateway, &caller, &sender).await;
+
+            // Time spent waiting out an outage is not load. So ignore a failed refresh, and a single slow one.
+            let duration = if topics.is_ok() { began.elapsed() } else { Duration::ZERO };
+            let usual = duration.min(std::mem::replace(&mut previous, duration));
+            let note = |error| vec![format!("The topics can't be listed: {error}")];
+            sender.send_replace(topics.unwrap_or_else(|error| Topics { rows: Vec::new(), notes: note(error) }));
+            sleep(POLL_INTERVAL_MIN.max(POLL_INTERVAL_FACTOR * usual)).await;
         }
     });
     receiver
 }
 
-async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) -> Topics {
+async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) -> kv_client::Result<Topics> {
     let client = gateway.client(caller.clone(), DEADLINE_DEFAULT);
     let mut topics = Topics::default();
     let mut names = BTreeSet::new();
     let prefixes: BTreeSet<_> =
         caller.readable_prefixes(&gateway.shared().security).iter().filter_map(|it| topic_name_prefix(it)).collect();
     for prefix in prefixes {
-        match client.topics_with_prefix(&prefix).await {
-            Ok(found) => names.extend(found),
-            Err(error) => return Topics { notes: vec![format!("The topics can't be listed: {error}")], ..topics },
-        }
+        names.extend(client.topics_with_prefix(&prefix).await?);
     }
 
     for name in names.iter().take(TOPICS_MAX) {
@@ -68,7 +72,7 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
         1..=TOPICS_MAX => {}
         all => topics.notes.push(format!("And {} more.", all - TOPICS_MAX)),
     }
-    topics
+    Ok(topics)
 }
 
 /// Converts a key prefix to a topic name prefix, by stripping the prefix under which all topics are stored. Returns an

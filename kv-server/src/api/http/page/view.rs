@@ -7,7 +7,7 @@ use kv_client::{
     ReplicaStatus,
     admin::{
         Layout, Node,
-        doctor::{Answer, Checkup, quantile},
+        doctor::{Answer, Checkup, Severity, quantile},
         format::count,
     },
 };
@@ -89,7 +89,7 @@ impl View {
                 _ if layout.restoring.is_some() && shard.arc.is_some() => State::Unserved,
                 _ if !status.replicas.iter().all(is_healthy) => State::Degraded,
                 Some(_) => State::Changing,
-                None => State::Whole,
+                None => State::Healthy,
             });
         let states: Vec<_> = states.collect();
 
@@ -133,10 +133,13 @@ impl View {
     }
 
     pub(super) fn headline(&self) -> String {
-        match (self.shards() - self.served(), self.checkup.findings.len() as u64) {
-            (0, 0) => "Healthy".to_owned(),
+        let findings = &self.checkup.findings;
+        let critical = findings.iter().filter(|finding| finding.severity == Severity::Critical).count() as u64;
+        match (self.shards() - self.served(), findings.len() as u64 - critical) {
             _ if self.layout().restoring.is_some() => "Closed for a restore".to_owned(),
-            (0, findings) => format!("Serving, with {}", count(findings, "finding")),
+            (0, _) if critical > 0 => count(critical, "critical problem"),
+            (0, 0) => "Healthy".to_owned(),
+            (0, warnings) => count(warnings, "warning"),
             (unserved, _) => format!("{unserved} of {} not served", count(self.shards() as u64, "shard")),
         }
     }
