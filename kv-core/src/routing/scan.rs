@@ -177,6 +177,12 @@ impl ScanMerger {
         Self { prefetch_bytes: bytes.min(PREFETCH_BYTES_MAX), ..self }
     }
 
+    /// Makes the next [requests](Self::requests) ask for the entries of `pages` pages, so that a long scan of small
+    /// entries needs fewer round trips. The limits on the bytes to request and to buffer don't change.
+    pub fn read_ahead(&mut self, pages: usize) {
+        self.page_entries = pages.saturating_mul(PAGE_ENTRIES_MAX);
+    }
+
     /// Returns whether the scan has returned all of its entries.
     #[must_use]
     pub fn is_done(&self) -> bool {

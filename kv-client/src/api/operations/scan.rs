@@ -3,8 +3,8 @@
 //! The core's [`ScanMerger`] decides which pages to request and merges the responses. This module sends each page
 //! request the same way as a get.
 //!
-//! Invariant: the next page is only fetched after the caller has consumed the previous one. So a scan that isn't being
-//! read doesn't stall a connection, and its memory use is bounded.
+//! Invariant: pages are only fetched when the caller needs an entry that the buffered pages can't provide. So a scan
+//! that isn't being read doesn't stall a connection, and its memory use is bounded.
 
 use std::{
     fmt,
@@ -26,6 +26,8 @@ use kv_core::{
     shard_map::Arc,
 };
 
+use tokio::time::Instant;
+
 use super::Call;
 use crate::{
     api::backend::Backend,
@@ -40,6 +42,11 @@ use crate::{
 
 /// Maximum number of in-flight page requests per scan. Further requests are sent as responses arrive.
 pub(super) const CONCURRENT_REQUESTS_MAX: usize = 64;
+/// Maximum number of pages of entries that a scan requests in one round of requests.
+const READ_AHEAD_PAGES_MAX: usize = 8;
+/// A scan doubles its read-ahead after each round of requests that takes less than this time. After a slower round, for
+/// example under a user's rate limit, it returns to one page, so that its requests keep meeting their deadline.
+const FAST_ROUND: Duration = Duration::from_millis(100);
 
 /// A range scan request, created by [`Client::scan`](crate::Client::scan).
 #[derive(Clone, Debug)]
@@ -115,15 +122,15 @@ impl Scan {
         self
     }
 
-    /// Returns the scan's entries as a stream. Entries are fetched in pages of at most 1,000 entries or 1 MiB, and the
-    /// next page is only fetched once the previous one is consumed.
+    /// Returns the scan's entries as a stream. Entries are fetched about 1 MiB at a time at most, and only while the
+    /// stream is being read.
     pub fn stream(self) -> Entries {
-        let pages = self.begin().map_ok(|begun| stream::try_unfold(begun, Self::next_page)).try_flatten_stream();
+        let pages = self.begin().map_ok(|begun| stream::try_unfold(begun, RunningScan::next_page)).try_flatten_stream();
         let entries = pages.map_ok(|page| stream::iter(page).map(|found| Ok(found.into()))).try_flatten();
         Entries { entries: entries.fuse().boxed() }
     }
 
-    async fn begin(self) -> Result<(Self, ScanMerger)> {
+    async fn begin(self) -> Result<RunningScan> {
         let mut range = self.keys.clone().checked()?;
         if let Some(after) = &self.after {
             range = range.behind(after, self.reverse);
@@ -132,26 +139,48 @@ impl Scan {
         let scan = scan::Scan { range, reverse: self.reverse, keys_only: self.keys_only };
         let merge =
             self.backend.with_map(self.deadline, |map| ScanMerger::new(scan, self.limit, map).within(self.arc)).await?;
-        Ok((self, merge))
+        Ok(RunningScan { scan: self, merge, read_ahead_pages: 0 })
+    }
+}
+
+/// A scan that is in progress.
+struct RunningScan {
+    scan: Scan,
+    merge: ScanMerger,
+    /// Number of pages of entries that the next round of requests asks for, or 0 before the first round.
+    read_ahead_pages: usize,
+}
+
+impl RunningScan {
+    async fn next_page(mut self) -> Result<Option<(Vec<Found>, Self)>> {
+        while !self.merge.is_done() {
+            let page = self.merge.next_page();
+            if !page.is_empty() {
+                return Ok(Some((page, self)));
+            }
+            self.fetch().await?;
+        }
+        Ok(None)
     }
 
-    async fn next_page((this, mut merge): (Self, ScanMerger)) -> Result<Option<(Vec<Found>, (Self, ScanMerger))>> {
-        if merge.is_done() {
-            return Ok(None);
-        }
-        let requests = merge.requests();
-        let has_asked = !requests.is_empty();
-        let ask = |request| read_page(&this.backend, request, this.consistency, this.deadline);
-        let mut answers = stream::iter(requests).map(ask).buffer_unordered(CONCURRENT_REQUESTS_MAX);
-        while let Some(page) = answers.try_next().await? {
-            merge.handle_page(page)?;
-        }
-        drop(answers);
-        let page = merge.next_page();
-        if page.is_empty() && !has_asked {
+    /// Sends one round of page requests, and passes the responses to the merger.
+    async fn fetch(&mut self) -> Result<()> {
+        let requests = self.merge.requests();
+        if requests.is_empty() {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard sent keys that the scan did not ask for"));
         }
-        Ok(Some((page, (this, merge))))
+
+        let began = Instant::now();
+        let ask = |request| read_page(&self.scan.backend, request, self.scan.consistency, self.scan.deadline);
+        let mut answers = stream::iter(requests).map(ask).buffer_unordered(CONCURRENT_REQUESTS_MAX);
+        while let Some(page) = answers.try_next().await? {
+            self.merge.handle_page(page)?;
+        }
+
+        let pages = if began.elapsed() < FAST_ROUND { 2 * self.read_ahead_pages } else { 1 };
+        self.read_ahead_pages = pages.clamp(1, READ_AHEAD_PAGES_MAX);
+        self.merge.read_ahead(self.read_ahead_pages);
+        Ok(())
     }
 }
 

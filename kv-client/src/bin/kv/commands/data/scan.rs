@@ -30,7 +30,7 @@ pub(crate) struct Scan {
 }
 
 /// Target size of a batch of scan results, in bytes. A batch is printed once it reaches this size or the scan ends.
-const BATCH_BYTES: usize = 64 * 1024;
+const BATCH_BYTES: usize = 256 * 1024;
 
 /// Reads the entries of a scan in batches.
 ///
