@@ -431,7 +431,7 @@ class Client:
     def delete_prefix(self, prefix: Data, *, allow_all_keys: bool = False) -> int:
         """Deletes all keys that start with `prefix` and returns how many were deleted.
 
-        The keys are deleted one by one. If the call fails, call it again to delete the rest.
+        The keys are deleted in batches. If the call fails, call it again to delete the rest.
         """
         return run(_native.delete_prefix(self._native, prefix, allow_all_keys=allow_all_keys))
 

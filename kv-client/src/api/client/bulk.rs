@@ -124,8 +124,8 @@ impl Client {
         MapReduce::new(self.backend.clone(), keys.into(), Box::new(map), Box::new(reduce))
     }
 
-    /// Deletes all keys that start with `prefix`, and returns how many were deleted. This is not atomic: each key is
-    /// removed by a separate delete, which uses `Durability::Sync` and the client's default deadline. A key that is
+    /// Deletes all keys that start with `prefix`, and returns how many were deleted. This is not atomic: the keys are
+    /// removed in batches, each of which uses `Durability::Sync` and the client's default deadline. A key that is
     /// written concurrently may survive.
     ///
     /// # Errors

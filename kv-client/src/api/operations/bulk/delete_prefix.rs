@@ -1,28 +1,35 @@
-//! Deletes all keys with a given prefix, by scanning for them and sending a separate sync delete for each.
+//! Deletes all keys with a given prefix, by scanning each shard for them and deleting them in batches.
 
 use bytes::Bytes;
-use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt, TryFutureExt, TryStreamExt,
+    future::{BoxFuture, join_all},
+    stream::{self, FuturesUnordered},
+};
+use kv_core::{command::transaction::TRANSACTION_KEYS_MAX, level::Level};
 
 use super::OnProgress;
 use crate::{
     api::{
         backend::Backend,
-        operations::{scan::Scan, write::Delete},
+        operations::{scan, transaction::Transaction, write::Delete},
     },
     model::{
         error::{Error, ErrorKind, Outcome, Result},
         keys::Keys,
-        types::{Consistency, Durability, Revision},
+        types::{Consistency, Durability, KeyEntry, Revision},
     },
 };
 
-/// Maximum number of in-flight deletes. A new delete is sent whenever one completes.
-const CONCURRENT_DELETES_MAX: usize = 256;
+/// Maximum number of shards that are scanned concurrently.
+const CONCURRENT_SCANS_MAX: usize = 16;
+/// Maximum number of in-flight batches of deletes. A new batch is sent whenever one completes.
+const CONCURRENT_BATCHES_MAX: usize = 16;
 
 /// An operation that deletes all keys with a given prefix, created by
 /// [`Client::delete_prefix`](crate::Client::delete_prefix).
 ///
-/// It runs up to 256 deletes concurrently.
+/// It deletes up to 128 keys of a shard in one transaction, and runs up to 16 of these transactions concurrently.
 #[derive(Debug)]
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct DeletePrefix<'a> {
@@ -56,9 +63,17 @@ impl<'a> DeletePrefix<'a> {
             return Err(Error::not_applied(ErrorKind::Invalid, refusal));
         }
 
-        // Override the client's default consistency, because a stale scan could miss keys written before this call.
-        let scan = Scan::new(self.backend.clone(), Keys::prefix(&self.prefix)).consistency(Consistency::Linearizable);
-        let mut keys = scan.keys_only().stream();
+        // An in-memory store gets single deletes, so that an injected failure of deletes also applies to this call.
+        let backend = &self.backend;
+        let uses_transactions = backend.level().await? >= Level::MEMBERS && backend.found().is_some();
+
+        // Scanning by partition puts the keys of a batch in one shard, so its transaction needs no locks. Override the
+        // client's default consistency, because a stale scan could miss keys written before this call.
+        let scans = scan::partitions(backend, Keys::prefix(&self.prefix), None).await?.into_iter().map(|partition| {
+            let scan = scan::Scan::of_partition(backend.clone(), &partition).consistency(Consistency::Linearizable);
+            scan.keys_only().stream().try_chunks(TRANSACTION_KEYS_MAX).map_err(|failed| failed.1)
+        });
+        let mut batches = stream::iter(scans).flatten_unordered(CONCURRENT_SCANS_MAX);
         let mut deletes = FuturesUnordered::new();
         let mut deleted = 0;
         let mut failure = None;
@@ -66,22 +81,32 @@ impl<'a> DeletePrefix<'a> {
 
         // After a failure, still wait for the in-flight deletes, because they determine the outcome.
         loop {
-            let step = tokio::select! {
-                Some(entry) = keys.next(), if failure.is_none() && deletes.len() < CONCURRENT_DELETES_MAX => entry.map(|entry| {
-                    deletes.push(Delete::new(self.backend.clone(), &entry.key).durability(Durability::Sync).into_future());
-                }),
-                Some(receipt) = deletes.next() => receipt.map(|receipt| {
-                    // Revision 0 means that the key was already removed after the scan listed it.
-                    if receipt.revision != Some(Revision(0)) {
+            let results = tokio::select! {
+                Some(batch) = batches.next(), if failure.is_none() && deletes.len() < CONCURRENT_BATCHES_MAX => {
+                    match batch {
+                        Ok(entries) => {
+                            deletes.push(delete_batch(backend, entries, uses_transactions));
+                            continue;
+                        }
+                        Err(error) => vec![Err(error)],
+                    }
+                }
+                Some(results) = deletes.next() => results,
+                else => break,
+            };
+            for result in results {
+                match result {
+                    // The key was already removed after the scan listed it.
+                    Ok(false) => {}
+                    Ok(true) => {
                         deleted += 1;
                         (self.on_progress.0)(deleted);
                     }
-                }),
-                else => break,
-            };
-            if let Err(error) = step {
-                is_unknown |= error.outcome() == Outcome::Unknown;
-                failure.get_or_insert(error);
+                    Err(error) => {
+                        is_unknown |= error.outcome() == Outcome::Unknown;
+                        failure.get_or_insert(error);
+                    }
+                }
             }
         }
 
@@ -92,6 +117,23 @@ impl<'a> DeletePrefix<'a> {
             Some(error) => Err(error),
         }
     }
+}
+
+/// Deletes the keys of `entries`, and returns whether each key still existed. A transaction that fails yields one error for
+/// all of its keys.
+async fn delete_batch(backend: &Backend, entries: Vec<KeyEntry>, uses_transaction: bool) -> Vec<Result<bool>> {
+    if uses_transaction && entries.len() > 1 {
+        let transaction = entries.iter().fold(Transaction::new(), |transaction, entry| transaction.delete(&entry.key));
+        match transaction.send(backend, backend.call_deadline(None)).await {
+            Ok(Some(done)) => return done.revisions.iter().map(|revision| Ok(*revision != Revision(0))).collect(),
+            Err(error) => return vec![Err(error)],
+            // A locked key aborted the transaction. A retry could meet other locks, whereas single deletes wait for them.
+            Ok(None) => {}
+        }
+    }
+
+    let deletes = entries.iter().map(|entry| Delete::new(backend.clone(), &entry.key).durability(Durability::Sync));
+    join_all(deletes.map(|delete| delete.into_future().map_ok(|receipt| receipt.revision != Some(Revision(0))))).await
 }
 
 impl<'a> IntoFuture for DeletePrefix<'a> {

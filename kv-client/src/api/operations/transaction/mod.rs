@@ -317,7 +317,7 @@ impl Transaction {
     }
 
     /// Sends the transaction to the cluster. Returns `None` if the cluster aborted it.
-    async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
+    pub(super) async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
         if let Some(error) = &self.invalid {
             return Err(error.clone());
         }
