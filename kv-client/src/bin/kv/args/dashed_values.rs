@@ -27,17 +27,16 @@ nothing was done: after --, a - could be data or stand for standard input or out
 /// values can start with a dash. For `kv node` and `kv shard`, joins a two-word id such as `node 2` into a single
 /// argument.
 pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let mut kv = kv.clone();
-    // Building the command propagates the global options to the subcommands.
-    kv.build();
-
     let arguments: Vec<_> = arguments.into_iter().collect();
-    let Some(at) = subcommand(&kv, &arguments) else { return arguments };
+    let Some(at) = subcommand(kv, &arguments) else { return arguments };
     let has_value = ["put", "incr", "publish"].iter().any(|name| arguments[at] == *name);
     let is_on_keys = has_value || ["del", "scan", "count", "watch", "export"].iter().any(|name| arguments[at] == *name);
     let Some(command) = kv.find_subcommand(&arguments[at]).filter(|_| is_on_keys) else {
         return typed::joined(arguments, at);
     };
+
+    // `Command::build` would propagate the global options too, but to every subcommand, which takes milliseconds.
+    let command = &command.clone().args(kv.get_arguments().filter(|option| option.is_global_set()));
 
     let (before, words) = arguments.split_at(at + 1);
     let mut options = before.to_vec();

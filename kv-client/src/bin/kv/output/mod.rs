@@ -13,6 +13,7 @@ use std::{
 
 use comfy_table::{Table, presets};
 pub(crate) use kv_client::console::shown;
+use memchr::{memchr, memchr2};
 use serde_json::{Value, json};
 
 use self::exit::Exit;
@@ -81,7 +82,7 @@ impl Output {
     /// lines for other entries. A value's final newline then ends the line, and a field or value that would still break
     /// the line is escaped.
     pub(crate) fn raw_line(&self, text: &mut Vec<u8>, fields: &[&[u8]], value: Option<&[u8]>) {
-        let has_separator = |field: &[u8]| field.contains(&b'\t') || field.contains(&b'\n');
+        let has_separator = |field: &[u8]| memchr2(b'\t', b'\n', field).is_some();
         let fields = fields.iter().map(|field| (*field, !self.is_chosen && has_separator(field)));
         let value = value.map(|value| match self.escapes(value) {
             false if !self.is_chosen => (value.strip_suffix(b"\n").unwrap_or(value), false),
@@ -104,7 +105,7 @@ impl Output {
 
     /// Returns whether `value` has several lines, and is therefore escaped in the default output to a pipe or file.
     pub(crate) fn escapes(&self, value: &[u8]) -> bool {
-        !self.is_chosen && !self.is_terminal && value.strip_suffix(b"\n").unwrap_or(value).contains(&b'\n')
+        !self.is_chosen && !self.is_terminal && memchr(b'\n', value.strip_suffix(b"\n").unwrap_or(value)).is_some()
     }
 
     /// Writes a line to standard output.
@@ -167,9 +168,13 @@ pub(crate) fn json_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
 /// Appends `object` to `text` as one line of JSON. Escapes all control characters, including those that JSON allows but
 /// that a terminal would interpret.
 pub(crate) fn json_line(text: &mut Vec<u8>, object: &Value) {
-    let line = object.to_string();
+    let line = serde_json::to_string(object).expect("a JSON value can be serialized");
+    // JSON only allows DEL and the C1 controls, whose UTF-8 begins with 0xc2. Most lines have neither byte.
+    let may_have_controls = memchr2(0x7f, 0xc2, line.as_bytes()).is_some();
     let mut rest = line.as_str();
-    while let Some((at, control)) = rest.char_indices().find(|(_, character)| character.is_control()) {
+    while may_have_controls
+        && let Some((at, control)) = rest.char_indices().find(|(_, character)| character.is_control())
+    {
         text.extend_from_slice(format!("{}\\u{:04x}", &rest[..at], u32::from(control)).as_bytes());
         rest = &rest[at + control.len_utf8()..];
     }
