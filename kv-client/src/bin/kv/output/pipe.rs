@@ -10,13 +10,18 @@ use super::exit::Exit;
 /// Maximum interval between checks of whether the output pipe has been drained.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
+/// Returns whether standard output is a file of the given type.
+pub(crate) fn is_output_a(file_type: FileType) -> bool {
+    fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == file_type)
+}
+
 /// Monitors standard output if it is a pipe. This is needed because a write to a pipe succeeds even if the reader, such
 /// as `head`, will never read the data.
 pub(crate) struct Pipe(Option<Sender>);
 
 impl Pipe {
     pub(crate) fn of_output() -> Self {
-        let is_pipe = fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
+        let is_pipe = is_output_a(FileType::Fifo);
         // Only Linux lets the write end of a pipe query how many bytes are unread.
         let pipe = (is_pipe && cfg!(target_os = "linux")).then(|| io::stdout().as_fd().try_clone_to_owned());
         // Nothing is written through this duplicate descriptor. The checked constructor would make the pipe

@@ -38,9 +38,10 @@ pub(crate) struct Consume {
     /// How long running commands may continue after SIGTERM
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = text::duration)]
     drain: Duration,
-    /// Without a command, the maximum number of messages to print per batch, from 1 to 128
-    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "command", value_parser = text::number_within::<u64>(1..=128))]
-    batch: u64,
+    /// Without a command, the maximum number of messages to print per batch, from 1 to 128 [default: 128 if the
+    /// output is a file, otherwise 1]
+    #[arg(long, value_name = "N", conflicts_with = "command", value_parser = text::number_within::<u64>(1..=128))]
+    batch: Option<u64>,
     /// Exit after this many deliveries
     #[arg(long, value_name = "N", value_parser = text::number::<u64>)]
     limit: Option<u64>,

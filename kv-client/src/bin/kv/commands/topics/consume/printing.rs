@@ -8,25 +8,34 @@ use kv_client::{
     Outcome,
     topics::{self, Consumer, Delivery, Group, Topic, Trouble, Verdict},
 };
+use rustix::fs::FileType;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::Consume;
 use crate::{
     commands::topics::{LAST_WRITE_MAX, Signals, add_message, signals, tolerate_transient},
-    output::{Output, exit::Exit, pipe::Pipe},
+    output::{
+        Output,
+        exit::Exit,
+        pipe::{Pipe, is_output_a},
+    },
 };
 
 /// How long `kv consume` waits for an in-flight fetch of messages when it exits. Any messages that the fetch returns
 /// are released, so that other consumers in the group can receive them.
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
+/// The default for `--batch` if the output is a file.
+const FILE_BATCH: u64 = 128;
 /// Delay before retrying a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Consumes messages from `topic` and prints them. Returns the number of batches that were printed but not fully
 /// acknowledged, and so may be redelivered.
 pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Result<u64, Exit> {
-    let consume = topic.consume(&args.group).visibility(args.visibility).batch(args.batch as usize);
+    // The reader of a pipe may drop messages that it has read, as `head` does, so only a file gets batches by default.
+    let batch = args.batch.unwrap_or(if is_output_a(FileType::RegularFile) { FILE_BATCH } else { 1 });
+    let consume = topic.consume(&args.group).visibility(args.visibility).batch(batch as usize);
     let is_endless = args.limit.is_none() && args.wait.is_none();
     let mut claims = BatchSource { consume, is_endless, stream: None, wait: args.wait };
     let mut signals = signals()?;
@@ -35,7 +44,7 @@ pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Resul
     let mut left = args.limit.unwrap_or(u64::MAX);
     let mut failed = 0;
     while left > 0 {
-        let mut claiming = pin!(claims.next(left.min(args.batch) as usize));
+        let mut claiming = pin!(claims.next(left.min(batch) as usize));
         let claimed = tokio::select! {
             biased;
             _ = signals.next() => Err(Ok(0)),
@@ -51,6 +60,16 @@ pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Resul
                 return end;
             }
         };
+
+        // Acknowledging an escaped message would delete the only exact copy, so stop before it.
+        if let Some(first_escaped) = deliveries.iter().position(|delivery| output.escapes(&delivery.value)) {
+            let (printable, rest) = deliveries.split_at(first_escaped);
+            printer.settle_once(rest, Verdict::Release).await?;
+            if !printable.is_empty() {
+                printer.print(printable, &mut signals).await?;
+            }
+            return Err(Exit::Failure("a message has several lines, and stays in the queue; pass -o json".to_owned()));
+        }
 
         let Some(is_done) = printer.print(&deliveries, &mut signals).await? else { return Ok(0) };
         left -= deliveries.len() as u64;
@@ -102,12 +121,6 @@ impl Printer<'_> {
     /// Prints a batch of messages and acknowledges it. Returns whether every message was acknowledged, or `None` if a
     /// signal arrived.
     async fn print(&self, deliveries: &[Delivery], signals: &mut Signals) -> Result<Option<bool>, Exit> {
-        // Acknowledging an escaped message would delete the only exact copy.
-        if deliveries.iter().any(|delivery| self.output.escapes(&delivery.value)) {
-            self.settle_once(deliveries, Verdict::Release).await?;
-            return Err(Exit::Failure("a message has several lines, and stays in the queue; pass -o json".to_owned()));
-        }
-
         let mut text = Vec::new();
         for delivery in deliveries {
             add_message(&mut text, delivery, || json!({ "attempts": delivery.attempts }), self.output);
