@@ -31,6 +31,7 @@ use tokio::{
 };
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
+use super::activity::Activity;
 pub use crate::model::poison::lock;
 use crate::{
     api::client::Client,
@@ -56,6 +57,7 @@ pub struct Nodes {
     /// The node that is believed to lead each shard. The next backup request for the shard goes to that node, or to the
     /// shard's preferred leader if there is no entry.
     leaders: Mutex<BTreeMap<ShardId, NodeId>>,
+    activity: Mutex<Activity>,
 }
 
 /// Retry and backoff state for one request of a backup or restore.
@@ -70,7 +72,8 @@ impl Nodes {
     pub async fn of(client: &Client) -> crate::model::error::Result<Self> {
         let cluster = Arc::clone(client.backend.cluster(client.backend.call_deadline(None)).await?);
         let patience = client.backend.deadline().min(TIMEOUT_MAX).max(RETRY_TIMEOUT_MIN);
-        Ok(Self { cluster, patience, channels: Mutex::default(), leaders: Mutex::default() })
+        let (channels, leaders, activity) = Default::default();
+        Ok(Self { cluster, patience, channels, leaders, activity })
     }
 
     /// Returns the id of the cluster that the nodes belong to.
@@ -83,6 +86,11 @@ impl Nodes {
     pub fn with_map<T>(&self, inspect: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
         let found = self.cluster.routing.router().checked_map().and_then(inspect);
         found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "a shard is missing from the shard map"))
+    }
+
+    /// Returns whether the nodes have served almost no requests for keys or topics since the first backup step.
+    pub fn are_idle(&self) -> bool {
+        !lock(&self.activity).is_busy
     }
 
     /// Returns the retry state for a new request of a backup or restore. The retry timeout starts now.
@@ -120,6 +128,10 @@ impl Nodes {
         let response = timeout(wait, calling)
             .await
             .unwrap_or_else(|_| Err(self.drop_connection(node, ErrorKind::Timeout, TIMEOUT_MESSAGE)));
+
+        if let Ok(response) = &response {
+            lock(&self.activity).record(node, response.served_requests);
+        }
 
         let mut results = response.map(|response| response.results.into_iter());
         let mut next = || {

@@ -28,6 +28,8 @@
 //! an in-memory client, every call fails with `Invalid`.
 
 #[cfg(any(feature = "backup", feature = "cli"))]
+mod activity;
+#[cfg(any(feature = "backup", feature = "cli"))]
 #[doc(hidden)] // Used by the `backup` module, including when it is built as part of `kv`.
 pub mod backup_calls;
 pub mod doctor;

@@ -89,6 +89,8 @@ pub struct BackupOptions {
     pub is_protected: bool,
     /// Maximum total rate of reads from all nodes, in bytes per second. 0 means unlimited.
     pub bytes_per_second: u64,
+    /// Whether to ignore [`Self::bytes_per_second`] until a node serves more than about ten requests per second.
+    pub is_unlimited_while_idle: bool,
 }
 
 impl Default for BackupOptions {
@@ -101,6 +103,7 @@ impl Default for BackupOptions {
             is_full: false,
             is_protected: false,
             bytes_per_second: BYTES_PER_SECOND_DEFAULT,
+            is_unlimited_while_idle: false,
         }
     }
 }
@@ -474,7 +477,9 @@ impl BackupRun<'_> {
 
     async fn wait_for_rate(&self, bytes: u64) {
         let now = Instant::now();
-        let micros = (bytes * 1_000_000).checked_div(self.options.bytes_per_second).unwrap_or(0);
+        let is_unlimited = self.options.is_unlimited_while_idle && self.nodes.are_idle();
+        let rate = if is_unlimited { 0 } else { self.options.bytes_per_second };
+        let micros = (bytes * 1_000_000).checked_div(rate).unwrap_or(0);
         let turn = {
             let mut state = lock(&self.state);
             let turn = state.next_read.map_or(now, |next| next.max(now));

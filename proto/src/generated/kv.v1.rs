@@ -5965,6 +5965,10 @@ pub struct RunStepsResponse {
     /// One result per step, in request order.
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<BackupStepResult>,
+    /// The number of requests for keys and topics that the node has served since it started, excluding long polls. A
+    /// backup uses its growth to tell whether the cluster is idle. Not set by older servers.
+    #[prost(uint64, optional, tag = "2")]
+    pub served_requests: ::core::option::Option<u64>,
 }
 /// The result of one backup step.
 #[derive(Clone, PartialEq, ::prost::Message)]

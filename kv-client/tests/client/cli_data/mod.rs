@@ -8,6 +8,7 @@ mod added_prefix;
 mod arguments;
 mod backups;
 mod blobs;
+mod bulk;
 mod etcd;
 mod files;
 mod keys;

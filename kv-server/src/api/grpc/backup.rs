@@ -56,6 +56,7 @@ impl BackupService {
             });
             Ok(v1::RunStepsResponse {
                 results: join_all(results).await.into_iter().map(backup_result_to_wire).collect(),
+                served_requests: Some(self.shared.metrics.requests.served()),
             })
         })
         .await

@@ -137,6 +137,12 @@ impl RequestMetrics {
         self.seconds[method as usize][RequestOutcome::Ok as usize].get_sample_count()
     }
 
+    /// Returns the number of successful requests for keys and topics, excluding long polls.
+    pub(crate) fn served(&self) -> u64 {
+        let is_for_data = |method: &Method| method.label() != "other" && !method.is_poll();
+        Method::ALL.into_iter().filter(is_for_data).map(|method| self.succeeded(method)).sum()
+    }
+
     /// Returns the total number of failed requests, excluding failed conditions and redirects.
     pub(super) fn failures(&self) -> u64 {
         let is_usual = |kind| matches!(kind, ErrorKind::Conflict | ErrorKind::NotLeader | ErrorKind::StaleEpoch);

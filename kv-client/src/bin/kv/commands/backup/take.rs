@@ -52,9 +52,10 @@ pub(super) struct Take {
     /// Take an unencrypted backup even though the previous backup is encrypted
     #[arg(long, conflicts_with = "encrypt_to")]
     no_encryption: bool,
-    /// Maximum rate at which data is read from the nodes, such as 64MiB; 0 for no limit
-    #[arg(long, value_name = "SIZE", default_value_t = BYTES_PER_SECOND_DEFAULT, value_parser = typed::size)]
-    bytes_per_second: u64,
+    /// Maximum rate at which data is read from the nodes, or 0 for no limit [default: 64MiB, and no limit while the
+    /// cluster is idle]
+    #[arg(long, value_name = "SIZE", value_parser = typed::size)]
+    bytes_per_second: Option<u64>,
 }
 
 impl Take {
@@ -78,7 +79,8 @@ pub(super) async fn run(common: &Common, args: Take, session: Session, output: &
         stays_encrypted: !args.no_encryption,
         is_full: args.full,
         is_protected: args.protect,
-        bytes_per_second: args.bytes_per_second,
+        bytes_per_second: args.bytes_per_second.unwrap_or(BYTES_PER_SECOND_DEFAULT),
+        is_unlimited_while_idle: args.bytes_per_second.is_none(),
         ..BackupOptions::default()
     };
     if let Some(interval) = args.every {
