@@ -59,6 +59,10 @@ fn an_empty_variable_counts_as_unset() {
         let get = run(&variables, &["get", "a"], b"");
         assert_eq!(get.stdout, b"1", "{get:?}");
     }
+
+    let delete = run(&[("KV_CONTEXTS", &contexts), ("KV_ENDPOINTS", "")], &["del", "a"], b"");
+    assert_eq!(delete.status.code(), Some(2), "the current context is no substitute: {delete:?}");
+    assert!(String::from_utf8_lossy(&delete.stderr).contains("KV_ENDPOINTS is empty"));
 }
 
 #[test]

@@ -154,6 +154,10 @@ pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), E
     if named == endpoints {
         return Err(Exit::Usage("both a context and endpoints are given; leave one of them out".to_owned()));
     }
+    // A script that computes the variable must not fall back to another cluster, which may be the production one.
+    if endpoints == Some(ValueSource::DefaultValue) && named.is_none() && std::env::var_os("KV_ENDPOINTS").is_some() {
+        return Err(Exit::Usage("KV_ENDPOINTS is empty; set it to a cluster's address, or unset it".to_owned()));
+    }
 
     let name = common.context.take();
     let mut token = None;
