@@ -1,12 +1,15 @@
 //! Deletes all keys with a given prefix, by scanning each shard for them and deleting them in batches.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::{
-    StreamExt, TryFutureExt, TryStreamExt,
+    FutureExt, StreamExt, TryFutureExt, TryStreamExt,
     future::{BoxFuture, join_all},
     stream::{self, FuturesUnordered},
 };
 use kv_core::{command::transaction::TRANSACTION_KEYS_MAX, level::Level};
+use tokio::time::Instant;
 
 use super::OnProgress;
 use crate::{
@@ -21,15 +24,21 @@ use crate::{
     },
 };
 
-/// Maximum number of shards that are scanned concurrently.
-const CONCURRENT_SCANS_MAX: usize = 16;
-/// Maximum number of in-flight batches of deletes. A new batch is sent whenever one completes.
+/// Maximum number of shards that are scanned concurrently. Their pages count against a user's rate limit, and so delay
+/// the deletes.
+const CONCURRENT_SCANS_MAX: usize = 4;
+/// Number of in-flight batches of deletes at the start, and after a slow batch.
+const CONCURRENT_BATCHES_MIN: usize = 2;
+/// Maximum number of in-flight batches of deletes.
 const CONCURRENT_BATCHES_MAX: usize = 16;
+/// Each batch that takes less than this time allows one more in flight. Batches of large values are slower, because a
+/// delete reads the old value, and too many of them would miss their deadline.
+const FAST_BATCH: Duration = Duration::from_millis(100);
 
 /// An operation that deletes all keys with a given prefix, created by
 /// [`Client::delete_prefix`](crate::Client::delete_prefix).
 ///
-/// It deletes up to 128 keys of a shard in one transaction, and runs up to 16 of these transactions concurrently.
+/// It deletes the keys in batches of up to 128, and runs up to 16 batches concurrently.
 #[derive(Debug)]
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct DeletePrefix<'a> {
@@ -75,6 +84,7 @@ impl<'a> DeletePrefix<'a> {
         });
         let mut batches = stream::iter(scans).flatten_unordered(CONCURRENT_SCANS_MAX);
         let mut deletes = FuturesUnordered::new();
+        let mut batches_max = CONCURRENT_BATCHES_MIN;
         let mut deleted = 0;
         let mut failure = None;
         let mut is_unknown = false;
@@ -82,16 +92,22 @@ impl<'a> DeletePrefix<'a> {
         // After a failure, still wait for the in-flight deletes, because they determine the outcome.
         loop {
             let results = tokio::select! {
-                Some(batch) = batches.next(), if failure.is_none() && deletes.len() < CONCURRENT_BATCHES_MAX => {
+                Some(batch) = batches.next(), if failure.is_none() && deletes.len() < batches_max => {
                     match batch {
                         Ok(entries) => {
-                            deletes.push(delete_batch(backend, entries, uses_transactions));
+                            let began = Instant::now();
+                            let batch = delete_batch(backend, entries, uses_transactions);
+                            deletes.push(batch.map(move |results| (began, results)));
                             continue;
                         }
                         Err(error) => vec![Err(error)],
                     }
                 }
-                Some(results) = deletes.next() => results,
+                Some((began, results)) = deletes.next() => {
+                    let wanted = if began.elapsed() < FAST_BATCH { batches_max + 1 } else { CONCURRENT_BATCHES_MIN };
+                    batches_max = wanted.min(CONCURRENT_BATCHES_MAX);
+                    results
+                }
                 else => break,
             };
             for result in results {

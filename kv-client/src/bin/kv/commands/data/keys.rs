@@ -74,7 +74,7 @@ pub(crate) struct Del {
     /// The key to delete
     #[arg(required_unless_present = "many")]
     pub(crate) key: Option<OsString>,
-    /// Delete all keys with this prefix, one by one, after asking for confirmation
+    /// Delete all keys with this prefix, in batches, after asking for confirmation
     #[arg(long, group = "many")]
     pub(crate) prefix: Option<OsString>,
     /// Delete all keys in the cluster, after asking for confirmation
