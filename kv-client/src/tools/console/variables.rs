@@ -38,8 +38,9 @@ pub fn parse(command: &Command, arguments: impl IntoIterator<Item = OsString>) -
     Ok(matches)
 }
 
-/// Adapts an error `message` about settings to those that came from variables. It replaces their flags with the
-/// variables, and lists the variables at the end, since many messages name no flag.
+/// Adapts an error `message` about settings to those that came from variables. In the first line, it replaces their
+/// flags with the variables, and lists the variables, since many messages name no flag. Advised commands stay as they
+/// are: they are in backticks, or on later lines.
 #[must_use]
 pub fn explain(message: &str, command: &Command, matches: &ArgMatches) -> String {
     let used = variables(command, matches, |source| source == Some(ValueSource::EnvVariable));
@@ -49,8 +50,16 @@ pub fn explain(message: &str, command: &Command, matches: &ArgMatches) -> String
         let name = word.replacen("--", prefix, 1).replace('-', "_").to_uppercase();
         if word.starts_with("--") && used.contains(&&*name) { name } else { word.to_owned() }
     };
-    let message = Vec::from_iter(message.split(' ').map(rename)).join(" ");
-    if used.is_empty() { message } else { format!("{message}\n    Settings from the environment: {}", used.join(", ")) }
+    if used.is_empty() {
+        return message.to_owned();
+    }
+
+    let (first, rest) = message.split_at(message.find('\n').unwrap_or(message.len()));
+    let mut parts = Vec::from_iter(first.split('`').map(str::to_owned));
+    for prose in parts.iter_mut().step_by(2) {
+        *prose = Vec::from_iter(prose.split(' ').map(rename)).join(" ");
+    }
+    format!("{} (settings from the environment: {}){rest}", parts.join("`"), used.join(", "))
 }
 
 /// Returns the variables of the options of `command` and its chosen subcommands, for those options whose value has a
