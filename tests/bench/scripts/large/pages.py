@@ -14,10 +14,6 @@ from results import cell, median
 
 BENCHMARKS = ROOT / "docs/benchmarks.md"
 
-LATENCY = (
-    "p99 of puts goes from {p99 of puts before, ms} to {p99 of puts meanwhile, ms} ms,"
-    " and CPU use from {CPU use before, %} to {CPU use meanwhile, %} %"
-)
 # The rows of docs/benchmarks.md: a label, the part that measures it, and a text with names of figures in braces.
 LARGE_ROWS = [
     ("start after a kill", "start", "serves after {until it serves, s} s"),
@@ -32,12 +28,13 @@ LARGE_ROWS = [
     (
         "backup under load",
         "backup",
-        LATENCY,
+        "p99 of puts goes from {p99 of puts before, ms} to {p99 of puts meanwhile, ms} ms",
     ),
     (
         "split under load",
         "busy-split",
-        "takes {until both shards serve, s} s; " + LATENCY + "; the longest call takes {longest call meanwhile, ms} ms",
+        "takes {until both shards serve, s} s; p99 of puts goes from {p99 of puts before, ms} to"
+        " {p99 of puts meanwhile, ms} ms",
     ),
 ]
 SIZE_ROWS = {
