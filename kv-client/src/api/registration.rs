@@ -52,7 +52,10 @@ impl Client {
     /// This call overwrites any existing value, so a restarted process takes over its key immediately. The earlier
     /// registration then leaves the key alone for as long as it has a different value. Two registrations with the same
     /// key and value can't be told apart: ending one may remove the key until the other's next renewal. To avoid that,
-    /// include an id of the process in the key.
+    /// include an id of the process in the key. To change the value, register the key again, and then end the old
+    /// registration.
+    ///
+    /// A full disk allows renewals but rejects puts, so a key that has expired can't return until space is freed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

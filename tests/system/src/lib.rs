@@ -12,25 +12,15 @@ pub mod workloads;
 #[doc = include_str!("../../../README.md")]
 pub struct Readme;
 
-/// Runs the examples in `docs/embedding.md` as doctests.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/embedding.md")]
-pub struct Embedding;
-
 /// Checks that the examples in `docs/keys.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/keys.md")]
 pub struct Keys;
 
-/// Checks that the examples in `docs/rust-client.md` compile.
+/// Compiles the examples in `docs/rust-client.md`, and runs those that start their own nodes.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/rust-client.md")]
 pub struct RustClient;
-
-/// Checks that the examples in `docs/parallel-scans.md` compile.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/parallel-scans.md")]
-pub struct ParallelScans;
 
 /// Checks that the examples in `docs/snapshots.md` compile.
 #[cfg(doctest)]
@@ -56,8 +46,3 @@ pub struct Tutorial;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/topics.md")]
 pub struct Topics;
-
-/// Checks that the examples in `docs/queues.md` compile.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/queues.md")]
-pub struct Queues;

@@ -21,7 +21,12 @@ impl Client {
     /// completely or not at all.
     ///
     /// Opening a snapshot pauses writes on all shards for about one round trip between the nodes. There is usually no
-    /// pause if all keys in the range share a hash tag, such as `{user7}`, which keeps them in one shard.
+    /// pause if all keys in the range share a hash tag, such as `{user7}`, which keeps them in one shard. Such a
+    /// range only needs the pause if cross-shard transactions keep its keys locked.
+    ///
+    /// A heavy write load can prevent a snapshot from opening. A node may not have enough memory to retain the recently
+    /// written keys of the range. A leader also ends the pause early, which fails the attempt, once 3 MiB of writes are
+    /// waiting in its shard. With a high network latency, a stream of large values can make every attempt fail.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

@@ -62,7 +62,8 @@ impl Client {
     ///
     /// Changes to a key are delivered exactly once and in order, even across node failures, replica moves and shard
     /// splits. There is no ordering between changes on different shards. If the cluster no longer has the changes that
-    /// the watch needs, the watch yields [`Event::HistoryLost`](crate::Event::HistoryLost).
+    /// the watch needs, the watch yields [`Event::HistoryLost`](crate::Event::HistoryLost). If an unreachable replica
+    /// may still have those changes, the watch first waits 30 s for that replica to come back.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -133,7 +134,9 @@ impl Client {
     /// closure's writes, and the commit doesn't check whether the scanned keys have changed.
     ///
     /// Calls of this client and its clones that conflict over a key take turns, roughly in the order in which they
-    /// started. Conflicts with other clients are retried after a random backoff.
+    /// started. Conflicts with other clients are retried after a random backoff. Quick and slow calls queue separately,
+    /// based on how long their first attempt took. If quick calls keep changing a key, a slow call can therefore
+    /// conflict on every attempt until it times out. Calls that don't write the key never wait for a turn.
     ///
     /// The closure may run several times and should have no side effects. An attempt that ends up being retried may
     /// read an inconsistent state. For a closure with its own error type, use [`Client::try_transaction`].

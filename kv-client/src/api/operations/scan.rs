@@ -97,7 +97,8 @@ impl Scan {
         self
     }
 
-    /// Fetches only the keys. Every returned entry has an empty value.
+    /// Fetches only the keys. Every returned entry has an empty value. This reduces network traffic, but the shards
+    /// still read the values.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self

@@ -56,12 +56,24 @@ impl IntoFuture for OpenSnapshot {
 /// their reads are dropped. If the program exits right after that, call [`Snapshot::close`] first, or the nodes will
 /// retain the snapshot for another minute.
 ///
-/// Snapshot reads bypass the near-cache and ignore the client's default consistency.
+/// Snapshot reads bypass the near-cache and ignore the client's default consistency. They go to the nodes that led the
+/// shards when the snapshot was opened. Each entry shows the time to live that remained at that moment.
+///
+/// # Eviction
+/// A node that is at one of its limits on snapshots can evict a snapshot to admit a new one:
+/// * If another user opens a snapshot, the node evicts the newest snapshot of the user who has the most points in time
+///   on that node, provided that this is at least two more than the other user has.
+/// * If the same user opens a snapshot, the node evicts one that looks abandoned: an idle HTTP listing, or a snapshot
+///   that a gRPC scan opened implicitly and hasn't read for 50 s.
+///
+/// A restore into an empty cluster also ends all snapshots.
 ///
 /// # Errors
 /// Each read can fail like the client method of the same name, and also with:
 /// * `HistoryLost` if the snapshot is no longer available. The error message gives the reason. Open a new snapshot and
 ///   restart the reads.
+/// * `Unavailable` or `Timeout` while a node that holds part of the snapshot is unreachable. You can retry these reads.
+///   The snapshot is reported as lost after about 30 s, or up to a minute if its coordinator is unreachable.
 /// * `Invalid` for keys outside the snapshot's range, and for stale or bounded-staleness reads.
 #[derive(Clone, Debug)]
 #[must_use = "the snapshot is closed when it is dropped"]

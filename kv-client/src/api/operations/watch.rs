@@ -68,7 +68,8 @@ impl Watch {
         self
     }
 
-    /// Sets the deadline for starting the watch. A running watch has no deadline.
+    /// Sets the deadline for starting the watch. A running watch has no deadline. Starting thousands of watches at the
+    /// same time takes several seconds, so give them a longer deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self

@@ -31,7 +31,7 @@ type DeadLetterAction = fn(Name, Vec<u64>) -> TopicAction;
 impl Group {
     /// Lists the group's dead messages in partition and offset order, each with the [reason](Message::reason) for its
     /// last failure. Dead messages remain stored, and count towards the topic's limits, until they are retried or
-    /// discarded.
+    /// discarded. A message has no reason if its consumer crashed.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic or the group doesn't exist.

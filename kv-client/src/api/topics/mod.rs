@@ -26,8 +26,16 @@
 //! 65,536 waits on one shard, the client has to retry, and messages arrive up to 13 s late. A reader whose wait isn't
 //! accepted within that time reports `Overloaded` and continues.
 //!
-//! After a restore, a message that was on its last attempt is delivered once more. Watch events for a group's key don't
-//! include a value.
+//! Each wait is renewed every 3 s, which counts as one operation against the user's rate limit. New messages smaller
+//! than 4 KiB are usually included in the response to a wait. Every subscriber reads any other message with a separate
+//! request, and these reads can time out repeatedly if thousands of subscribers wake up on a busy machine.
+//!
+//! With a large backlog, each acknowledgement uses more CPU time, because every replica has to look up the oldest
+//! messages on disk.
+//!
+//! After a restore, a message that was on its last attempt is delivered once more. Messages that were waiting for a
+//! retry resume with their remaining delay, except that up to 128 per group and partition are redelivered immediately.
+//! Watch events for a group's key don't include a value.
 
 mod claims;
 mod command_limit;

@@ -115,7 +115,8 @@ impl Publish {
 
     /// Delays delivery of the messages by `delay`, from 1 millisecond to 100 years. Zero means no delay. Delayed
     /// messages count towards the topic's limits immediately, but are only assigned offsets when they become due. Each
-    /// can be up to 1 MiB, minus the size of its key and 80 bytes.
+    /// can be up to 1 MiB, minus the size of its key and 80 bytes. If a disk is full, messages that are due wait until
+    /// there is free space.
     ///
     /// Requires cluster feature level 4.
     pub fn delay(self, delay: Duration) -> Self {

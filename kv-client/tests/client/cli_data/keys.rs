@@ -41,7 +41,7 @@ fn a_count_gives_totals_in_every_format() {
     assert_eq!(["count", "count shop/ --from shop/s", "count x"].map(|line| cluster.ok(line)), ["4\n", "2\n", "0\n"]);
     assert_eq!(cluster.ok("count shop/ --by /"), "1\tshop/\n2\tshop/stock/\n");
     let table = cluster.ok("count shop/ --by / -o table");
-    assert!(include_str!("../../../../docs/parallel-scans.md").contains(&format!("--by /\n{table}```")), "{table}");
+    assert!(include_str!("../../../../docs/snapshots.md").contains(&format!("--by /\n{table}```")), "{table}");
     assert!(cluster.ok("count --by / -o table").contains("\nz\\x1b/ "));
     let stock = r#"{"prefix":"shop/s","keys":2,"key_bytes":31,"value_bytes":3,"counters":2,"sum":42,"min":2,"max":40}"#;
     assert_eq!(json(&cluster.ok("count shop/s -o json")), json(stock));

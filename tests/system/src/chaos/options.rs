@@ -131,6 +131,9 @@ pub(crate) struct Options {
     ///
     /// This enables the fault types isolate, app-pause, app-kill, app-cut and app-answers. A killed copy is restarted.
     /// COMMAND should therefore run until the Unix time in the environment variable KV_TEST_END.
+    ///
+    /// app-pause pauses all copies but one, and then alternates between the two sets. app-answers rarely affects a
+    /// client that makes one call and exits, because its handshake fails before it can send a write.
     #[arg(long, requires = "command")]
     application_faults: bool,
     /// Number of copies of COMMAND to run. Each gets its own number in KV_TEST_COPY. Defaults to 1, or to 4 with
@@ -151,6 +154,9 @@ pub(crate) struct Options {
     pub(crate) timeout_secs: u32,
     /// Your application, which runs alongside the workloads while faults are injected. The cluster's addresses are
     /// passed in KV_ENDPOINTS.
+    ///
+    /// The output is saved in the run's directory, as command-N.output for copy N and as verify.output. Background
+    /// processes keep running during --verify, and are killed at the end of the run, even if kv-test itself is killed.
     #[arg(last = true)]
     pub(crate) command: Vec<OsString>,
 }

@@ -43,7 +43,12 @@ use kv_judge::{
 /// Check a saved history, or record one on your cluster and check it.
 ///
 /// Reads JSON Lines histories as written by `chaos`, simulator histories, and Jepsen register or list-append histories
-/// in EDN, JSON or log format.
+/// in EDN, JSON or log format, up to 1 GiB. Registers (:read, :write and :cas) are checked for linearizability, and
+/// transactions (:append and :r) for strict serializability.
+///
+/// Lines must be in real-time order. If their :time fields disagree, the history is rejected unless you pass --by-time
+/// or --by-line. A missing :value counts as nil, but a history in which every read or every write has none is rejected.
+/// If no operation succeeded, or all reads and compare-and-sets failed, the result is undecided.
 ///
 /// Exit status: 0 all guarantees held, 1 one was violated, 2 undecided (not a pass), 3 the check could not be
 /// completed.
@@ -67,7 +72,8 @@ pub(crate) struct Arguments {
     /// Write a report with diagrams to this HTML file.
     #[arg(long, value_name = "OUT.html")]
     page: Option<PathBuf>,
-    /// Export the history to this file in EDN, the format that Jepsen's checkers read.
+    /// Export the history to this file in EDN, the format that Jepsen's checkers read. For Knossos, add --key. For
+    /// Elle, keep only the lines that contain :txn.
     #[arg(long, value_name = "OUT")]
     edn: Option<PathBuf>,
     /// With --edn: export only this key, in the format of Knossos's cas-register model.
@@ -94,7 +100,8 @@ pub(crate) struct Arguments {
     #[arg(long, default_value_t = 30)]
     secs: u64,
     /// With --cluster: comma-separated workloads: register, append, counter, mix, sessions, async, or mixed for these
-    /// six. You can also add transactions, which checks transactions and snapshots for strict serializability.
+    /// six. You can also add transactions, which checks transactions and snapshots for strict serializability. The
+    /// sessions workload uses very short timeouts, so some writes have an unknown outcome even without faults.
     #[arg(long, default_value = "mixed")]
     workload: String,
     /// With --cluster: also check bank transfers and counters, sales with bounded increments, transactions that read

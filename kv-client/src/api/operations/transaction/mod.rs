@@ -59,6 +59,20 @@ use crate::{
 /// * A write that is waiting for the key's lock has priority over later transactions with a different primary shard.
 /// * Once readers of a key have blocked a writer, new readers wait until it has written, or for up to half a second.
 /// * Releasing the lock of an abandoned transaction takes two fsyncs.
+///
+/// A transaction's locks also affect other requests:
+///
+/// * A write waits for the lock, unless it is part of another cross-shard transaction, which is aborted instead.
+/// * A get, a scan or a new watch waits only if the transaction is going to write one of the requested keys. Stale
+///   reads never wait.
+/// * Async writes are as slow as sync writes while a transaction is acquiring locks in their shard, because a pending
+///   lock could still block them.
+/// * A locked key doesn't expire, and a lock in a topic partition postpones its delayed messages and retries. Overdue
+///   ones are processed before the next transaction locks those keys, so they are never postponed indefinitely.
+///
+/// A commit that is still undecided after holding a lock for one to two seconds is aborted. This releases the locks
+/// that remain after the primary shard's leader fails, but also aborts a commit that is merely slow. Only the primary
+/// shard can abort a commit, so the locks remain for as long as that shard has no quorum.
 #[derive(Clone, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
