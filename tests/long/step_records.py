@@ -1,4 +1,4 @@
-"""The records of the steps of `.ci/long`, and their table in docs/long-checks.md. It runs at the repository's root."""
+"""The records of `.ci/long`, and their table in tests/records/README.md. It runs at the repository's root."""
 
 import argparse
 import dataclasses
@@ -9,7 +9,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-PAGE = Path("docs/long-checks.md")
+PAGE = Path("tests/records/README.md")
 BEGIN = "<!-- steps -->\n"
 END = "<!-- end -->"
 CHANGED = "+changes"
@@ -52,7 +52,7 @@ def version_in(manifest: str) -> str:
 
 def code_of(step: str) -> list[str]:
     """The files whose change outdates a record of this step. They exclude those that the steps write themselves."""
-    ignored = ["tests/records", "docs/benchmarks", "docs/reliability.md", str(PAGE)]
+    ignored = ["tests/records", "docs/benchmarks", "docs/reliability.md"]
     if step not in ["mutants", "canary"]:
         ignored.append("tests/sim/bugs")
     # These steps run the manual's examples.

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = Path("docs/long-checks.md")
+PAGE = Path("tests/records/README.md")
 RECORDS = Path("tests/records/steps.jsonl")
 
 
