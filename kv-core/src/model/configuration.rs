@@ -11,6 +11,9 @@
 //! Invariant: a removed replica never returns. Each change carries the number of the placement *plan* it belongs to, as
 //! assigned by the meta shard. A change from a plan older than the last applied plan has no effect. Otherwise, a leader
 //! that hasn't received the newer plan could add replicas that were permanently removed.
+//!
+//! The meta shard plans a replica move, but the shard's own Raft group carries it out. The shard map records a change
+//! only after the group has applied it.
 
 use std::collections::BTreeMap;
 

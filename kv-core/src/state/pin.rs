@@ -5,6 +5,9 @@
 //! memtable's lookup structures. It is therefore cheap until checkpoints and compactions replace the data that it
 //! shares. At that point it can be *narrowed*: it copies the records in its snapshots' key ranges, and releases the
 //! memtables.
+//!
+//! Cloning the memtable instead would stall the event loop for milliseconds, and copy-on-write would only shift that
+//! stall to the following puts.
 
 use std::collections::BTreeSet;
 

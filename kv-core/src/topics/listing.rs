@@ -6,6 +6,9 @@
 //!
 //! Invariant: an offset that is pending or dead-lettered in any group is stored in the head, so loading a group never
 //! requires a page.
+//!
+//! The first and last offset alone would not be enough, because messages could then be deleted only from the start. One
+//! undeliverable message would keep all later finished messages stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -22,6 +22,9 @@
 //! *Not handled here*: rounds don't prevent followers from campaigning, and don't make a leader step down when it loses
 //! contact with a quorum. The heartbeats of raft-rs do that. Only with read leases is a response also a promise not to
 //! elect another leader for a while.
+//!
+//! Two other ideas were tried, and saved no measurable CPU time: a tighter limit on the number of concurrent rounds,
+//! and sending each round to only one follower.
 
 use std::collections::BTreeMap;
 

@@ -9,6 +9,13 @@
 //!
 //! Invariant: a failed system call says nothing about whether a file exists. Only the errors recognized by
 //! [`is_absent`] mean that it is missing.
+//!
+//! The server doesn't use `io_uring`. In experiments, it only moved the CPU time of a sync to kernel worker threads.
+//!
+//! Files aren't written with `O_DIRECT` either, which would have saved at most 13 % of a put's CPU time when it was
+//! tried. It would hide missing syncs from the tests, whose simulated power failures discard only the page cache. Nor
+//! is it needed to keep the disk's request queue short: a node achieves that by syncing frequently while it writes a
+//! checkpoint.
 
 mod copies;
 mod data_path;

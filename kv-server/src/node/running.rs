@@ -74,6 +74,9 @@ pub(super) fn run_loop(
         Ok(())
     };
 
+    // The event loop is the runtime's main future, because a spawned task would wait behind the tasks of all
+    // connections during a flood of requests. The trade-off is that Tokio polls the sockets before each iteration.
+    //
     // Shut the runtime down without waiting, even after a panic. Otherwise a blocking task could delay the node's exit.
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(serves)));
     runtime.shutdown_background();

@@ -6,6 +6,9 @@
 //! Invariant: every entry describes a record of the newest checkpoint. The task that writes the next checkpoint
 //! therefore takes ownership of the cache, and hands it back only once that checkpoint is durable. A failed checkpoint
 //! or a load discards the cache.
+//!
+//! The hashes are not stored on disk, because fetching one would take a disk read, just like fetching the record
+//! itself. Caching the hashes of small records too would take too much memory.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

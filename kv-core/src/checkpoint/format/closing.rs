@@ -4,6 +4,9 @@
 //! The order matters. The next load trusts any file with a final name, so a file is renamed only after its bytes have
 //! been read back from the device. And the Raft log is truncated on the strength of the file, so the name must be
 //! durable before the file is reported.
+//!
+//! Reading the file back is the only way to detect a lost or misdirected write while the data can still be recovered
+//! from the WAL or from the compaction's input files.
 
 use std::collections::VecDeque;
 

@@ -9,6 +9,10 @@
 //!
 //! *Not checked*: the active and frozen memtables, which are covered by the digest comparison at each checkpoint mark,
 //! and files that a compaction replaces during a pass.
+//!
+//! Until a pass finds it, a flipped bit in a Bloom filter can make a get miss a key, or return an old or deleted value.
+//! A checkpoint that the replica writes in the meantime can be incorrect too, which the digest comparison detects. Of
+//! these effects, the simulator tests only the missed key.
 
 use std::collections::VecDeque;
 

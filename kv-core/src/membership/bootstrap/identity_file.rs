@@ -3,6 +3,9 @@
 //! The bootstrap record and the incarnation share one file, so that a directory can't lose the record and then appear
 //! unbootstrapped with the same incarnation. The file is written under a temporary name and then renamed, so it is
 //! either complete or absent.
+//!
+//! Layout: the magic number `kv-data\0`, the format (4 bytes), the length-prefixed content, and an xxh3-64 checksum.
+//! The format describes only this file, and doesn't change when the cluster's feature level rises.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;

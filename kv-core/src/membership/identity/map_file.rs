@@ -6,6 +6,9 @@
 //!
 //! Invariant: losing this file loses no data. Without it, a node starts from the bootstrap map, or from the map that
 //! admitted it, and fetches a newer one from other nodes.
+//!
+//! Layout: the magic number `kv-map\0\0`, the format (1 byte), the cluster id (16 bytes), the length-prefixed map, and
+//! an xxh3-64 checksum.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;

@@ -8,6 +8,8 @@
 //!
 //! The starts are not stored in the identity file, because earlier releases would reject an identity file with extra
 //! content as corrupt.
+//!
+//! Layout of each half: the magic number `kvstarts`, the format (1 byte), the counters, and an xxh3-64 checksum.
 
 use std::collections::BTreeMap;
 

@@ -9,6 +9,8 @@
 //! - [`snapshot_sender`] sends checkpoints to other nodes, and [`backup_files`] retains the checkpoints that backups
 //!   read.
 //! - [`maintenance`] enforces the node's limits on Raft logs, watch histories and sessions, and runs the scrub.
+//!
+//! Idle shards still send heartbeats. These are cheap, because they touch only a small part of each replica's state.
 
 pub(super) mod backup_files;
 mod large_move;

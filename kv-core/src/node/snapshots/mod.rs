@@ -29,6 +29,16 @@
 //! - On each node, [`holds`] drives the leaders through the steps, [`pins`] stores their pins and enforces the resource
 //!   limits, and [`reads`] serves reads from the pins.
 //! - [`scope`] holds the node state that all of these borrow, and sends their messages.
+//!
+//! # Rejected alternatives
+//!
+//! - Pausing writes until all entries already in the logs are committed would make every writer wait for the slowest
+//!   disk.
+//! - Continuing to append, and delaying only the responses to writers, is not enough. A watcher could see write A on a
+//!   follower, although A comes after its shard's position in the cut. It could react by making write B in a shard
+//!   whose position has not been chosen yet. The snapshot would then contain B but not A.
+//! - Reading every shard's last log index repeatedly until two consecutive rounds match would never finish under a
+//!   steady write load.
 
 mod attempt;
 mod cuts;

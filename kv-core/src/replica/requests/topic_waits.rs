@@ -6,6 +6,10 @@
 //!
 //! A subscriber's response can include a small [`Tail`] of messages. This needs no ReadIndex round, because applied
 //! messages are committed, and the response doesn't claim that there are no later ones.
+//!
+//! The leader only wakes a subscriber, which then makes linearizable gets, if the new messages are too many or too
+//! large, if one of them is gone, or if the subscriber's topic id or previous message doesn't match. It does the same
+//! if a record is locked or not in memory, or if a split moved the partition.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -11,6 +11,10 @@
 //!
 //! Only the newest Raft configuration in the header is included, because the start of that list depends on how far each
 //! replica has truncated its own Raft log.
+//!
+//! *Caveat*: a leader with corrupt memory can do permanent damage before the next comparison. A transaction can spread
+//! the corruption to other shards or commit only partially, and a shard split can give all replicas an incorrect
+//! digest.
 
 use twox_hash::XxHash3_128;
 use xxhash_rust::xxh3::xxh3_128_with_seed;

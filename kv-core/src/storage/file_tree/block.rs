@@ -10,6 +10,9 @@
 //! misplaced block and a flipped compression bit.
 //!
 //! Invariant: zstd only receives frames that passed their CRC check, and outputs at most [`BLOCK_BYTES_MAX`] bytes.
+//!
+//! Blocks use Zstandard at compression level 1. LZ4 compresses JSON noticeably less well. Dictionaries would need
+//! training and memory, and prefix-encoding the keys would save no additional space.
 
 use std::cell::RefCell;
 

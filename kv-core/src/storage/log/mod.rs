@@ -32,6 +32,9 @@
 //! writing checkpoints and rejecting new entries.
 //!
 //! If the WAL needs a new segment and the disk is full, the append fails and the process must exit.
+//!
+//! The WAL and replicated entries are not compressed. Only large batches would shrink significantly, but every commit
+//! would have to wait for the compression.
 
 mod block;
 pub(crate) mod entry_data;

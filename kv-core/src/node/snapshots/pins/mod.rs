@@ -9,6 +9,10 @@
 //! accounting for both.
 //!
 //! A snapshot is useless if any of its pins is missing, so all pins of a cut are dropped together.
+//!
+//! While memory is free, pins may use up to seven eighths of the memtable budget. Their guaranteed share falls from a
+//! half to an eighth if the disk is full, or if writes have waited 4 s for checkpoints. A pin retains a replaced file
+//! in full, with its index.
 
 mod admission;
 mod costs;

@@ -11,6 +11,9 @@
 //!
 //! Invariant: blocked requests use at most half of a shard's request limit, so that there is always capacity for the
 //! steps that release the locks.
+//!
+//! A blocked read doesn't ask the transaction's primary shard for the outcome. Its wait usually lasts for one disk
+//! sync, but takes more than a second if the coordinator's node crashed.
 
 mod contended;
 mod overdue;
