@@ -16,6 +16,7 @@ groups:
           summary: "{{ $labels.instance }} is not responding"
           action: "Restart the node. A cluster of three keeps serving with one node down, but not with two."
       # A target that vanishes from service discovery has no `up` series, so KvNodeDown misses it.
+      # This alert resolves a day after the last report, so silence it for a day when you remove a cluster or change its labels.
       - alert: KvClusterMissing
         expr: >-
           group by (job, namespace, cluster) (last_over_time(kv_ready[1d]))

@@ -1,4 +1,4 @@
-# The chart refuses unknown values. With a release name above 44 characters, the CronJobs' names are shortened.
+# The chart refuses unknown values. A release name can have 52 characters; above 44, the CronJobs' names are shortened.
 # A drain of machines evicts one pod at a time.
 
 # Required: the image with its tag, where you have pushed it.
@@ -61,6 +61,8 @@ serviceAccount:
   annotations: {}
 
 # Lets the Prometheus Operator scrape the nodes, as the job RELEASE.
+# Without the operator, scrape port 7301 of each pod over HTTPS. In `tls_config`, use the CA and the certificate and key of the user
+# `metrics`, and set `server_name` to RELEASE.NAMESPACE.svc. Relabel `__meta_kubernetes_namespace` as `namespace`.
 podMonitor:
   enabled: false
   # The labels by which your Prometheus selects monitors.
@@ -74,7 +76,7 @@ backup:
   url: ""
   # As for cron. By default every hour if `options` has --keep-hourly, and otherwise at 02:00.
   schedule: ""
-  # Options of `kv backup`. Your list replaces this one, so repeat what to keep. An image of 0.1.2 knows only --keep.
+  # Options of `kv backup`. Your list replaces this one, so repeat what to keep.
   options: [--keep-hourly, "24", --keep-daily, "7", --keep-weekly, "4", --keep-monthly, "3"]
   # Options of `kv restore`, for jobs from the CronJob RELEASE-restore.
   restoreOptions: []
@@ -89,7 +91,9 @@ backup:
     create: false
     # With `create`, by default RELEASE-backup.
     name: ""
+    # For workload identity instead of `envSecret`, as in {eks.amazonaws.com/role-arn: "arn:aws:iam::123456789012:role/kv-backup"}.
     annotations: {}
+  # Workload identity on Azure also needs {azure.workload.identity/use: "true"}.
   podLabels: {}
   resources:
     requests: {cpu: 100m, memory: 512Mi}

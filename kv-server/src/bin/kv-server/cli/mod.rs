@@ -53,6 +53,18 @@ pub(crate) enum Command {
     /// Reads the surviving data directories and reports what data may be lost. With --apply, modifies them so that the
     /// cluster can restart from them. First stop the surviving nodes, and bring all of their directories to this
     /// machine.
+    ///
+    /// A recovery skips checkpoint files that are missing or corrupt, and the files that depend on them. The report
+    /// lists these files. If you have an intact copy of one, put it back before you pass --apply. The replica otherwise
+    /// uses an older checkpoint, or counts as lost if its write-ahead log doesn't go back that far. A file that can't
+    /// be read at all causes exit code 6; move it out of the data directory to have it treated as missing.
+    ///
+    /// If any file of a replica is skipped, all its files are first saved in set-aside/recovery-N in the data
+    /// directory. So is the write-ahead log, if a discarded replica may have writes that no other replica has. kv never
+    /// deletes these copies. If the disk has no space for them, make set-aside a symbolic link to another disk.
+    ///
+    /// For a host with several nodes, pass its data directory. If only a member-K subdirectory has survived, pass that
+    /// subdirectory, and afterwards use it as --data on a machine of its own.
     #[command(after_help = help::RECOVER_EXIT_CODES)]
     #[command(examples = &["kv-server recover data/1", "kv-server recover data/1 --apply"])]
     Recover(Recover),
@@ -140,6 +152,10 @@ pub(crate) struct Playground {
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
     /// Read settings from this TOML file. Its keys are the flags below, with `_` instead of `-`.
+    ///
+    /// A boolean is true, yes, on or 1, or false, no, off or 0. Keywords are case-insensitive, numbers may contain
+    /// underscores, and spaces and quotes around a value are ignored. Paths can't start with ~ or a variable, because
+    /// kv doesn't expand them.
     #[arg(long, env = "KV_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Check the settings, addresses and TLS files, and exit. This writes nothing, and works while the node is running.

@@ -28,6 +28,9 @@ pub(crate) struct Keys {
     ///
     /// A node with an empty data directory waits up to 1.5 s before bootstrapping a new cluster. If a member of an
     /// existing cluster contacts it, it doesn't bootstrap.
+    ///
+    /// The list needs no updates after the bootstrap: a node with --cluster-id needs only its own entry. If you switch
+    /// to --peers later, add --cluster-id in the same restart.
     #[arg(long, env = "KV_CLUSTER", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     cluster: Option<String>,
@@ -42,6 +45,9 @@ pub(crate) struct Keys {
     ///
     /// The listed nodes bootstrap the cluster, and other nodes join it. A node that starts with an empty data directory
     /// at the address of an unresponsive member replaces that member.
+    ///
+    /// A node doesn't bootstrap while a running cluster still lists an old node at the same address, so remove the old
+    /// node from its cluster before you reuse its machine.
     #[arg(long, env = "KV_PEERS", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     peers: Option<String>,
@@ -62,6 +68,10 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_CLIENT", value_name = "HOST:PORT")]
     client: Option<String>,
     /// The address advertised to clients, if it differs from --client.
+    ///
+    /// The default is the IP address that --client resolves to, or its host name if the node's certificate doesn't
+    /// include that IP address. If --client is a wildcard address such as 0.0.0.0, the default is the host in --peer
+    /// with the client port.
     #[arg(long, env = "KV_CLIENT_ADDRESS", value_name = "HOST:PORT")]
     client_address: Option<String>,
     /// The address to listen on for HTTP health checks and metrics. If omitted, the node serves neither.
@@ -78,12 +88,17 @@ pub(crate) struct Keys {
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui: Option<bool>,
     /// Add a key editor to the web UI. Requires --ui and --http-data.
+    ///
+    /// The editor keeps a key's TTL, and doesn't change the keys of topics and blobs.
     #[arg(long, env = "KV_UI_WRITE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui_write: Option<bool>,
     /// Send traces to this OpenTelemetry collector using OTLP over gRPC: `http://HOST:4317`. Requires a build with the
     /// `traces` feature.
+    ///
+    /// A node traces at most 100 requests per second, and none that arrive on a Batch stream. The variables
+    /// `OTEL_SERVICE_NAME`, `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_BSP_*` are supported.
     #[arg(long, env = "KV_TRACES", value_name = "URL")]
     traces: Option<String>,
     /// Additional host names that clients use to reach /v1/ and the web UI: NAME,NAME. IP addresses, localhost and the
@@ -97,6 +112,14 @@ pub(crate) struct Keys {
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_origins: Option<String>,
     /// The data directory. Required.
+    ///
+    /// Don't keep other files in it. At startup, the node treats any file with one of kv's names as its own, and it may
+    /// clear the subdirectory index at any time.
+    ///
+    /// If the subdirectory log or checkpoints is a symbolic link that dangles, a starting node exits with code 6, and a
+    /// running node rejects writes until the link works again. If the link or its target is deleted, a running node
+    /// creates a directory in its place and restores its open files there. Never link to the old target again after
+    /// that, because it holds an older copy of the data.
     #[arg(long, env = "KV_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
     /// Number of shards in a new cluster [default: 12]. Must be the same on all nodes, and must not be changed later,
@@ -115,7 +138,8 @@ pub(crate) struct Keys {
     durability: Option<String>,
     /// The node's failure domain, used for replica placement. If omitted, the node keeps its previous zone.
     ///
-    /// A node without a zone is its own failure domain.
+    /// A node without a zone is its own failure domain. To take a node out of its zone, give it a name that no other
+    /// node uses. Names that differ in case or punctuation are different zones.
     #[arg(long, env = "KV_ZONE")]
     #[serde(default, deserialize_with = "toml_values::text_or_number")]
     zone: Option<String>,
@@ -183,6 +207,9 @@ pub(crate) struct Keys {
     /// Serve linearizable reads under a leader lease, without contacting the followers each time. Reads can then be
     /// stale if one node's clock runs 1.5 times as fast as another's, or stops while its virtual machine is paused. Set
     /// this option on all nodes.
+    ///
+    /// A restarted node stays out of elections for three quarters of the election timeout, until the leases that it may
+    /// have granted expire. This also applies to the first start after you remove the option.
     #[arg(long, env = "KV_READ_LEASE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
@@ -197,6 +224,9 @@ pub(crate) struct Keys {
     disk_reserve_bytes: Option<u64>,
     /// Keep enough disk space free to compact the largest shard, in addition to --disk-reserve-bytes. Deleted keys only
     /// free their space after a compaction [default: true, unless --disk-reserve-bytes is below 256MiB].
+    ///
+    /// The node starts to enforce this once its disk has had that much free space, so enabling the option doesn't block
+    /// puts on a nearly full disk. With false, the node may still keep up to 128MiB free for its write-ahead log.
     #[arg(long, env = "KV_MERGE_ROOM", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
@@ -229,7 +259,14 @@ pub(crate) struct Keys {
     /// while others are idle [default: 1].
     ///
     /// The nodes use consecutive peer and client ports, get one subdirectory each, and share the memory budget.
-    /// Lowering the number doesn't remove any nodes.
+    /// Each node needs at least 128MiB of that budget.
+    ///
+    /// Lowering the number doesn't remove any nodes. To remove the last node, run `kv node remove` with its id, restart
+    /// with a lower number, and delete the node's subdirectory.
+    ///
+    /// To replace a node that has corrupt data, stop the process, move the node's member-K subdirectory away, and
+    /// restart. Keep the subdirectory until the process is ready, because it may be needed to recover a shard. If the
+    /// first node is corrupt, replace the whole host.
     #[arg(long, env = "KV_MEMBERS", value_name = "N", value_parser = flag_values::number::<u16>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     members: Option<u16>,
@@ -238,11 +275,17 @@ pub(crate) struct Keys {
     ///
     /// A node throttles writes as it nears its memory limits, and rejects them as overloaded at the limits. With more
     /// memory, it writes checkpoints less often and caches more records.
+    ///
+    /// The allocator holds on to freed memory for a few seconds. With `MIMALLOC_PURGE_DELAY=0` in the environment, it
+    /// returns the memory immediately, which costs CPU.
     #[arg(long, env = "KV_MEMORY_BYTES", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     memory_bytes: Option<usize>,
-    /// Memory limit for responses that clients haven't read yet. Above the limit, the stream of the client with the
-    /// most unread bytes is closed, and that client must open a new one [default: 256MiB, or less with little memory].
+    /// Memory limit for open requests, and for responses that clients haven't read yet; 0 for the default [default:
+    /// 256MiB, or less with little memory].
+    ///
+    /// Near the limit, reads wait. If the memory runs out, the node closes the stream or connection that holds the most
+    /// among the clients that have stopped reading.
     #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     unread_bytes_max: Option<usize>,
