@@ -1,4 +1,4 @@
-"""Measures the latency of one caller with three nodes in one, two and three sites. Prints the table of docs/sites.md.
+"""Measures the latency of one caller with three nodes in one, two and three sites, for docs/availability.md.
 
 Proxies on loopback put a round trip of 40 ms between the sites, for nodes and for clients. The leaders are in site a.
 """
