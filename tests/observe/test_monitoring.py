@@ -44,7 +44,7 @@ def test_each_rule_keeps_the_labels_that_identify_a_cluster() -> None:
 
 
 def test_kv_audit_lists_settings_only_with_authentication() -> None:
-    assert "## Audit\n\nWith authentication on, `kv audit`" in (ROOT / "docs/users.md").read_text()
+    assert "## Audit\n\nWith authentication on, `kv audit`" in (ROOT / "docs/security.md").read_text()
 
     cluster = Cluster(1, "--shards 1", secure=True)
     log = cluster.directory / "audit.jsonl"

@@ -212,7 +212,7 @@ fn retries_wait_for_a_quorum_without_the_lock() {
     series.line();
 }
 
-/// Measures how many object store requests one backup of an idle cluster makes. `docs/backups.md` quotes the result.
+/// Measures how many object store requests one backup of an idle cluster makes. `docs/backups.md` quotes the bound.
 #[test]
 #[ignore = "slow"]
 fn a_backup_of_an_idle_cluster_takes_a_bounded_number_of_requests() {

@@ -17,6 +17,18 @@ use crate::{
 
 const REMAINING_INTACT_MESSAGE: &str = "The remaining backups are intact.";
 
+const PRUNE_RULES: &str = "\
+Without a --keep option all backups stay, and only files that none of them needs are removed. If several clusters share \
+the store, the options apply to each cluster separately.
+
+Pruning always keeps protected backups, each cluster's newest intact backup that contains keys, and any backup that a \
+restore or undo started to use in the last two days, if that command could write to the store. It keeps the oldest \
+backup until each hourly, daily, weekly and monthly option has its N periods. If a kept backup is corrupt or misdated, \
+it also keeps the backup that the options would otherwise select.
+
+The same rules apply when `kv backup` prunes. If the store is full, `kv backup` with a --keep option prunes it and \
+retries the backup once.";
+
 /// Retention options, which determine the backups to keep for each cluster.
 #[derive(Debug, clap::Args)]
 pub(super) struct Rules {
@@ -51,7 +63,7 @@ impl Rules {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Without a --keep option all backups stay, and only files that none of them needs are removed.")]
+#[command(after_help = PRUNE_RULES)]
 pub(super) struct Prune {
     /// The directory or object store URL of the backups
     url: String,
@@ -62,6 +74,10 @@ pub(super) struct Prune {
     dry_run: bool,
     /// Also remove orphaned data files, whose manifests went missing from the store's backups/ directory; a normal
     /// prune keeps them for 30 days
+    ///
+    /// Without this option, `prune` removes nothing and exits with code 5 if the store has data files but no manifests,
+    /// or if a protected backup's manifest is missing. A new backup to a store without manifests succeeds with a
+    /// warning, and starts the 30 days.
     #[arg(long, conflicts_with = "dry_run")]
     orphans: bool,
 }

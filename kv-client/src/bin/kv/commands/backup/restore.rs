@@ -30,6 +30,10 @@ pub(crate) struct Restore {
     url: Option<String>,
     /// The backup to restore, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
     /// backup up to then. Defaults to the newest
+    ///
+    /// A backup's time comes from the clock of the machine that took it, and the backup can include slightly later
+    /// writes. Suppose that a backup listed at 03:00:07 may include writes up to 03:00:10. Asking for exactly 03:00:07
+    /// selects it, with a warning. Asking for 03:00:08 selects an earlier backup, also with a warning.
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     /// Restore the keys with this prefix into a live cluster; '' for all keys
@@ -44,12 +48,18 @@ pub(crate) struct Restore {
     #[arg(long)]
     only_missing: bool,
     /// Put this prefix before every key, to restore a copy into a live cluster; topics and blobs are then skipped
+    ///
+    /// The prefix can't contain `{`, which would change hash tags, or overlap a reserved prefix. If a key would exceed
+    /// 4 KiB, nothing is written. A copy of a WebSocket ticket grants no access.
     #[arg(long, value_name = "PREFIX", value_parser = parse_added_prefix, conflicts_with = "with_users")]
     add_prefix: Option<String>,
     /// Verify the backup and show what would be written, without writing anything
     #[arg(long)]
     dry_run: bool,
     /// Restore the intact shards of a corrupt backup, and report what was skipped
+    ///
+    /// If a corrupt shard recorded the outcome of a transaction that was committing during the backup, the keys that
+    /// the transaction had not finished writing get the values that they had before it.
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]

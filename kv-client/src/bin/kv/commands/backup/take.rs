@@ -36,6 +36,17 @@ pub(super) struct Take {
     #[arg(required = true)]
     url: Option<String>,
     /// Keep running and start a backup at this interval, such as 10s; failed backups are reported and retried
+    ///
+    /// Backups never overlap. A failed backup is retried after the interval or after one minute, whichever is shorter,
+    /// and each attempt picks up renewed certificates. Old backups are pruned every five minutes, or after every N
+    /// backups with --keep N if that comes sooner.
+    ///
+    /// While a backup holds the store's lock, `kv backup protect`, `prune` and `remove` exit with code 5 and must be
+    /// retried. If the cluster loses its quorum, the first affected backup holds the lock for a minute.
+    ///
+    /// The command exits with code 0 on SIGTERM or Ctrl-C, and with 1 if its output is a closed pipe. Before the first
+    /// successful backup, a usage error exits with 2 and a permission error with 7. It also exits with 2 if a recovery
+    /// has excluded the nodes that it is connected to.
     #[arg(long, value_name = "DURATION", value_parser = periodic::interval, conflicts_with_all = ["protect", "full"])]
     every: Option<Duration>,
     #[command(flatten)]
@@ -54,6 +65,9 @@ pub(super) struct Take {
     no_encryption: bool,
     /// Maximum rate at which data is read from the nodes, or 0 for no limit [default: 64MiB, and no limit while the
     /// cluster is idle]
+    ///
+    /// The default limit applies once a node serves more than about ten requests per second. An explicit limit also
+    /// applies to an idle cluster.
     #[arg(long, value_name = "SIZE", value_parser = typed::size)]
     bytes_per_second: Option<u64>,
 }

@@ -36,10 +36,21 @@ pub(crate) struct UndoCommand {
     /// The directory or object store URL of the backups
     url: String,
     /// Undo changes to the keys with this prefix; '' for all keys
+    ///
+    /// You need permission to read and write these keys. Topics and blobs are left out, and so are WebSocket tickets
+    /// unless the prefix starts with tickets/.
+    ///
+    /// A key is also left out if it had a time to live (TTL) in the earlier backup, or was created with one. If the
+    /// mistake added a TTL to a permanent key, the undo makes the key permanent again, unless it has expired since the
+    /// later backup: that counts as a later modification. A TTL that a client sets between the undo's final check of
+    /// a key and its write is lost.
     #[arg(long)]
     prefix: OsString,
     /// The earlier backup, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
     /// backup before then
+    ///
+    /// Both backups must be intact and belong to this cluster. The undo is rejected if the cluster went through a
+    /// recovery, a full restore or a restore from another cluster's backup between them.
     #[arg(long, value_name = "TIME|ID")]
     from: WindowEnd,
     /// The later backup, by id, time or age; a time or age selects the first backup after then. `newest` reverts
@@ -47,12 +58,21 @@ pub(crate) struct UndoCommand {
     #[arg(long, value_name = "TIME|ID")]
     to: WindowEnd,
     /// Skip keys that were modified again after the later backup, and undo the rest
+    ///
+    /// Without this option, such a key causes exit code 4. If it is found before the first write, nothing is written.
+    /// If it is modified after that check, it is skipped and the other keys are reverted.
     #[arg(long)]
     skip_changed: bool,
     /// List each key and what would happen to it, without writing anything
+    ///
+    /// For example, `undo deleted orders/1` means that the key was deleted and would be recreated. Like a real run,
+    /// a dry run exempts both backups from pruning for two days, if it can write to the store.
     #[arg(long)]
     dry_run: bool,
     /// Write without asking for confirmation
+    ///
+    /// If the nearest backup is 15 s or more away from a time in --from or --to, you must pass the two backup ids
+    /// instead.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -66,12 +66,24 @@ pub(crate) enum UserCommand {
         /// The name of the user to limit
         name: String,
         /// Maximum number of operations per second
+        ///
+        /// A watch or scan counts as one operation, but a scan by `kv` or a client library counts once for every page
+        /// from each shard. Opening a snapshot counts once per shard. It succeeds even if that exceeds the limit, and
+        /// the user's next operations are then rejected until the average rate is within the limit.
         #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
         operations: Option<u32>,
         /// Maximum bytes of keys and values per second, such as 10MiB
+        ///
+        /// Both sent and received bytes count. Concurrent gets can briefly exceed the limit. Open scans and watches
+        /// slow down rather than fail. Each read of a gRPC or HTTP subscription waits until the request's deadline, but
+        /// at most 60 s, and then fails.
         #[arg(long, group = "limit", value_name = "SIZE", value_parser = typed::size_within(0..=u32::MAX))]
         bytes: Option<u32>,
         /// Maximum number of open connections; each client needs up to two
+        ///
+        /// A client opens one connection to each node for ordinary calls, and one for its idle subscribers and
+        /// consumers. It also opens one connection for every 128 watches. A client that gets no connection at all
+        /// reports that the cluster is unavailable.
         #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
         connections: Option<u32>,
     },
