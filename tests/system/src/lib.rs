@@ -32,7 +32,7 @@ pub struct Snapshots;
 #[doc = include_str!("../../../docs/blobs.md")]
 pub struct Blobs;
 
-/// Checks that the examples in `docs/testing.md` compile.
+/// Compiles the examples in `docs/testing.md`, and runs the one that starts a test cluster.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/testing.md")]
 pub struct Testing;
