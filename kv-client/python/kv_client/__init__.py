@@ -8,16 +8,29 @@
 
 Warnings from background work are logged to the `kv_client` logger: immediately if a call is in progress, and otherwise
 during the next call. The client buffers the most recent 256 warnings until then. If that logger is enabled for `DEBUG`
-when a client is created, it also receives failed calls and attempts, and changes of leaders and connections.
+when a client is created, it also receives failed calls and attempts, and changes of leaders and connections. The
+client buffers the most recent 1,024 of these events.
 
 A forked child process can keep using a client, although Python 3.12 and later warn about forking a multi-threaded
 process. A watched map reloads its data the first time the child reads it. That read blocks, and fails during an outage.
+Using the parent's held locks, snapshots, streams or deliveries in the child raises `Invalid`. Each process opens its
+own connections and sessions, so avoid starting a process for each request. A client can't be pickled.
 
 Ctrl-C or task cancellation interrupts a call immediately. An interrupted `lock` call never leaves the lock held, and an
 interrupted read from a stream or consumer never skips an item.
 
+To limit a job's running time with `asyncio.timeout`, put the timeout inside the consumer's `with` block. Otherwise the
+consumer treats the cancellation as a normal shutdown, and the delivery doesn't count as an attempt.
+
 At exit, the program waits up to 2 s for locks and unfinished jobs to be released. A `multiprocessing` child also
 releases its locks when it exits. On Python 3.12 and later, the child's jobs time out unless it closes the client.
+
+If the program exits with an uncaught exception, its jobs are not released. They are redelivered after their visibility
+timeout, which counts as a failed attempt. After an unhandled SIGTERM, nothing is released.
+
+Each thread that waits for a call uses two file descriptors. All tasks of an event loop share one pair, and so do all
+gevent greenlets. With gevent, calls yield to other greenlets once the `socket` module has been patched. One asyncio
+client can be used from several event loops.
 """
 
 from __future__ import annotations

@@ -135,7 +135,12 @@ class Consumer:
         return self._track(taken)[0]
 
     async def claim(self, count: int = 1, wait: Time | None = 0) -> list[Delivery]:
-        """Claims up to `count` messages (at most 128). Returns an empty list if none arrives within `wait`."""
+        """Claims up to `count` messages (at most 128). Returns an empty list if none arrives within `wait`.
+
+        Use this instead of a `for` loop to fetch messages for other threads or tasks. If an exception closes the
+        consumer, the loop's last delivery is redelivered even if another thread is still working on it, but claimed
+        deliveries stay hidden.
+        """
         if self._is_closed:
             raise Invalid("the consumer is closed; make a new one")
         await self._begin_read()

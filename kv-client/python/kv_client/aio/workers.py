@@ -94,7 +94,8 @@ class Worker:
         worker from exiting at `limit` or `until_idle`. A handler that has settled its job is never considered hung.
 
         A child process forked while the worker runs does not inherit the SIGTERM handler, so `multiprocessing` can
-        terminate it.
+        terminate it. A process pool that starts before the worker does inherit it, so start the pool before you install
+        the handler.
         """
         if self._native is not None:
             raise Invalid("a worker can run only once; make a new one")

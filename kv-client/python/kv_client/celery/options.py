@@ -42,7 +42,7 @@ def check_broker_options(options: Mapping[str, Any]) -> None:
 
 def warn_of_ignored(names: Iterable[str], place: str) -> None:
     for name in sorted(names):
-        advice = _ADVICE.get(name, "correct or remove it; docs/celery.md lists the options")
+        advice = _ADVICE.get(name, "correct or remove it; docs/python-frameworks.md lists the options")
         # With `stacklevel=1`, all warnings come from this line, so Python shows each once instead of per connection.
         warnings.warn(f"kv ignores `{name}` in {place}: {advice}", RuntimeWarning, stacklevel=1)
 

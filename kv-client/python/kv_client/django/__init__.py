@@ -5,6 +5,9 @@
 
 An `int` that fits in 64 bits is stored as a counter, and all other values are pickled. Anyone who can write to the keys
 under the cache's prefix can therefore execute code in the application.
+
+`LOCATION` can also be a list of URLs, all of which must refer to nodes of the same cluster. A key may expire up to 2 s
+late.
 """
 
 from kv_client.django.cache import Cache

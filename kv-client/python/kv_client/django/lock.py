@@ -31,7 +31,10 @@ if not TYPE_CHECKING:
 
 
 class LockError(Conflict, _RedisLockError):
-    """The lock could not be acquired, or was not acquired by this caller."""
+    """The lock could not be acquired, or was not acquired by this caller.
+
+    If redis-py is installed, this is also a subclass of its `LockError`.
+    """
 
 
 class LockNotOwnedError(LockError, _RedisNotOwnedError):

@@ -42,6 +42,16 @@ class BlobFileSystem(AbstractFileSystem):
     The `endpoints` option is the cluster URL, and defaults to the `KV_ENDPOINTS` environment variable. `url` is an
     alias, but it collides with a parameter of the fsspec functions through which libraries pass options.
 
+    The `timeout` option limits each call to kv, in seconds, and defaults to 5.
+
+    A directory exists only while it contains a file, and buckets can't be listed. `ls` reads the name of every file
+    under the path, including those in subdirectories. Copying a file streams its data through this process, and `mv`
+    copies the files before it deletes the originals. On a full disk, even `rm` fails, so free up space with the `kv`
+    command.
+
+    fsspec treats `*`, `?` and `[` as glob characters, so `cat("b/a[1]")` reads `b/a1`. For such names, use `open`,
+    `cat_file`, `rm_file`, or `mv([source], [target])`.
+
     `rm` and `mv` raise `ValueError` instead of interpreting an existing name that contains `?` or `[` as a glob
     pattern. `mv` skips files that are already at their destination. If one of the files being moved would overwrite
     another, `mv` raises `ValueError` and moves nothing.
@@ -52,6 +62,8 @@ class BlobFileSystem(AbstractFileSystem):
 
     In a transaction:
 
+    - All changes are deferred until the end of the block, and discarded if it raises an exception. They are committed
+      one at a time, so an outage can leave them partially applied.
     - Changes made by `pipe`, `copy`, `mv` and `rm` are visible to later calls, and are committed first, in order. Their
       data is buffered in a local temporary file, so `TMPDIR` needs enough space for all of it.
     - Files written with `open`, or with calls that use it such as `put` and `write_text`, are not visible to later

@@ -9,6 +9,10 @@
 //! Invariant: no connection is dropped to free a slot. Instead, while slots are scarce, each response announces that
 //! its connection will close. Long-running requests can't take all slots either, so the remaining slots serve one short
 //! request after another.
+//!
+//! Request bodies of 4 KiB or more share two thirds of `--unread-bytes-max` while they are being received, and unread
+//! values of 4 KiB or more share about seven eighths of it. A body waits up to 10 s for memory, and a get waits until
+//! its timeout. Both then fail with 429.
 
 use std::{sync::Arc, time::Duration};
 

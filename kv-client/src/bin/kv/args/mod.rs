@@ -61,6 +61,11 @@ pub(crate) enum Command {
     #[command(examples = &["kv get user/1", "kv get user/1 --consistency bounded=500ms -o json"])]
     Get(Get),
     /// Write a key
+    ///
+    /// A value of - reads standard input. After --, it is rejected, so that a script never reads its own input by
+    /// accident. `kv put --file /dev/stdin -- KEY` stores any value.
+    ///
+    /// put, del, ttl and txn refuse to change part of a topic or blob. Use `kv topic delete` or `kv blob rm`.
     #[command(examples = &[
         "kv put user/1 Ada",
         "kv put session/7 active --ttl 30m",
@@ -68,12 +73,19 @@ pub(crate) enum Command {
     ])]
     Put(Put),
     /// Delete a key, or all keys with a prefix
+    ///
+    /// A prefix is not a pattern. If it contains *, del and export fail unless a key matches, and other commands print
+    /// a warning.
     #[command(examples = &["kv del user/1", "kv del --prefix session/"])]
     Del(Del),
     /// List keys and their values in byte order
     ///
     /// With --reverse, --from is still the lower bound. If the output pipe is closed, kv exits with status 1 and prints
     /// no error.
+    ///
+    /// Unless you pass -o raw explicitly, each piped entry stays on one line: a value's final newline ends the line,
+    /// and other line breaks, as well as tabs in keys, are escaped. With -o json, keys and values that are not valid
+    /// UTF-8 appear in `key_hex` and `value_hex`.
     #[command(examples = &["kv scan user/", "kv scan user/ --reverse --limit 10 --keys-only"])]
     Scan(Scan),
     /// Count keys and their bytes, and add up counters
@@ -92,6 +104,8 @@ pub(crate) enum Command {
     ///
     /// If the result would violate a bound, nothing changes and the exit code is 4. Only the bound that the counter
     /// moves towards applies, and an amount of 0 checks both.
+    ///
+    /// With -o json, a violated bound prints the key and the unchanged value, in the fields key and counter.
     #[command(examples = &["kv incr visits", "kv incr stock/42 -5 --at-least 0"])]
     Incr(options::Incr),
     /// Check, read and write several keys in one transaction
@@ -99,6 +113,8 @@ pub(crate) enum Command {
     /// In a statement, a quote is special only at the start of a word, so a word like `it's` needs no quoting. A line
     /// such as `put title Issue #12` is rejected, because the # could be part of the value or start a comment. In JSON
     /// input, values must be strings.
+    ///
+    /// When output is piped, each line has the operation's name, followed by the key, revision and value.
     #[command(after_help = txn::STATEMENTS)]
     #[command(examples = &["kv txn transfer.txn"])]
     Txn {
@@ -108,12 +124,23 @@ pub(crate) enum Command {
     /// Watch keys and print changes as they happen
     ///
     /// During an outage, kv prints a warning every 30 s. On Ctrl-C or SIGTERM, it exits with status 0.
+    ///
+    /// If the nodes no longer have the changes that the watch needs, kv prints history-lost and lists the keys again,
+    /// followed by synced.
+    ///
+    /// When output is piped, each line has the event, key and value. With -o json, the output begins with a started
+    /// event, every line includes a token for --after, and an idle watch prints a progress event about every 5 s. On
+    /// Linux, watch and subscribe exit with status 1 as soon as the pipe's reader exits, so `kv watch --key ready
+    /// --initial | grep -m 1 yes` waits for a value.
     #[command(examples = &["kv watch user/ --initial", "kv watch --key user/1"])]
     Watch(options::Watch),
     /// Run a command while holding a distributed lock
     ///
     /// The signals HUP, INT, QUIT, TERM, USR1 and USR2 are forwarded to the command. If a signal arrives while kv is
     /// still waiting for the lock, kv exits with 128 plus the signal number.
+    ///
+    /// If a signal kills the command, kv also exits with 128 plus its number. Statuses 126 and 127 mean that the
+    /// command could not be started. `kv get` on the lock's name shows who holds it.
     #[command(examples = &["kv lock locks/migration --wait 5m -- ./migrate"])]
     Lock(LockCommand),
     /// Manage topics, consumer groups and dead-letter queues
@@ -145,7 +172,8 @@ pub(crate) enum Command {
     ///
     /// Without a command, kv prints the messages. If the output is a pipe, on Linux, kv acknowledges each message once
     /// it has been read from the pipe. Note that with --batch, a program such as `head` reads more messages than it
-    /// prints.
+    /// prints. Unless you pass -o raw or -o json, kv exits with status 1 at a piped message of several lines, which
+    /// stays in the queue.
     #[command(examples = &["kv consume mails --group senders --jobs 8 -- ./send-mail"])]
     Consume(Consume),
     /// Write keys to standard output as JSON lines
@@ -156,7 +184,8 @@ pub(crate) enum Command {
     Export(Export),
     /// Load keys from a kv export or an etcd dump
     ///
-    /// If a key appears more than once, the last entry wins. Unknown fields are rejected.
+    /// If a key appears more than once, the last entry wins. Unknown fields are rejected. The JSON text of an
+    /// entry can be up to 16 MiB, although its value is limited to 1 MiB.
     #[command(examples = &["kv import users.jsonl", "kv import users.jsonl --add-prefix staging/"])]
     Import(Import),
     /// Store, fetch, list and delete files of any size
@@ -188,6 +217,10 @@ pub(crate) enum Command {
     ///
     /// --wait ignores a node that is drained, dead or being removed, provided that its shards can tolerate one more
     /// failure without it.
+    ///
+    /// With -o json, `node_failures_tolerated` and `zone_failures_tolerated` say how many more nodes or zones can fail
+    /// without any shard losing its quorum. `shards_missing_replicas` counts the shards with too few live replicas, and
+    /// `notes` lists problems and pending changes.
     #[command(examples = &["kv status", "kv status --wait 5m --settled"])]
     Status(Status),
     /// Diagnose current and upcoming problems, and suggest fixes
@@ -202,6 +235,8 @@ pub(crate) enum Command {
     #[command(examples = &["kv node list", "kv node can-stop 2 --wait 2m", "kv node remove 3 --wait 1h"])]
     Node(NodeCommand),
     /// List and split shards, move replicas, transfer leadership
+    ///
+    /// Refer to a shard by its number or as meta, and to a node as 2 or n2.
     #[command(subcommand)]
     #[command(examples = &["kv shard list", "kv shard move 7 --from 1 --to 4 --wait 10m"])]
     Shard(ShardCommand),
@@ -231,6 +266,10 @@ pub(crate) enum Command {
     /// Measure throughput and latency
     ///
     /// The generated values are random and incompressible.
+    ///
+    /// Failed operations are counted but don't fail the run, so you can measure across an outage. With --count, any
+    /// failed operation fails the run. Every run fails if no operation succeeds. kv then exits with status 1, or with 8
+    /// if a failed put may have been applied.
     #[command(option_groups = help::BENCH)]
     #[command(examples = &["kv bench --mix put --duration 30s --remove", "kv bench --mix get --fill --rate 5000"])]
     Bench(Box<bench::Options>),
