@@ -24,7 +24,8 @@ def manual_block(page: str, language: str) -> str:
 
 def manual_options() -> dict[str, Any]:
     (options,) = re.findall(r"^options = (\[.*?^\])", (ROOT / "docs/other-languages.md").read_text(), re.S | re.M)
-    return dict(ast.literal_eval(options))
+    service_config = repr(manual_block("other-languages.md", "json"))
+    return dict(ast.literal_eval(options.replace("SERVICE_CONFIG", service_config)))
 
 
 def until(what: str, holds: Callable[[], object]) -> None:
@@ -114,7 +115,7 @@ class Testbed:
         parts = [(self.directory / f"certs/node-proxy.{kind}").read_text() for kind in ("pem", "key")]
         (self.directory / "proxy.pem").write_text("".join(parts))
 
-        configuration = manual_block("proxies.md", name)
+        configuration = manual_block("other-languages.md", name)
         file = self.directory / f"{name}.conf"
         if name == "haproxy":
             file.write_text(configuration)

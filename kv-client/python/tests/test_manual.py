@@ -58,8 +58,8 @@ def test_the_page_on_websockets(examples):
     assert run_script(script + "print(json.loads(kv.get(key).value)['user'])", "") == "ada\n"
 
 
-def test_the_page_on_celery(examples, tmp_path, monkeypatch):
-    tasks, caller = examples("celery.md")
+def test_the_section_on_celery(examples, tmp_path, monkeypatch):
+    tasks, caller = examples("python-frameworks.md", "Celery")
     (tmp_path / "tasks.py").write_text(tasks)
     monkeypatch.chdir(tmp_path)
 
