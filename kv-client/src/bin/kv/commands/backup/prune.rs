@@ -18,8 +18,8 @@ use crate::{
 const REMAINING_INTACT_MESSAGE: &str = "The remaining backups are intact.";
 
 const PRUNE_RULES: &str = "\
-Without a --keep option all backups stay, and only files that none of them needs are removed. If several clusters share \
-the store, the options apply to each cluster separately.
+Without a --keep option all backups stay, and only files that none of them needs are removed. If several clusters \
+share the store, the options apply to each cluster separately.
 
 Pruning always keeps protected backups, each cluster's newest intact backup that contains keys, and any backup that a \
 restore or undo started to use in the last two days, if that command could write to the store. It keeps the oldest \
