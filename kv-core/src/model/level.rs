@@ -24,6 +24,19 @@
 //! version. An older build that is started on such a directory exits without changing anything.
 //!
 //! A cluster or shard may skip a level: it rises directly to the lowest level among the members' builds.
+//!
+//! To add a level:
+//!
+//! 1. Raise `NEWEST`, add a row to the table above, and give each feature its own constant. Never gate a feature on
+//!    `NEWEST`, which will rise again. Raise `DATA_FORMAT` to the same number.
+//! 2. Return the level from `Command::level`, and from `Operation::level`, which gives level 1 to any request that it
+//!    does not list. Keep the old behaviour and its golden bytes.
+//! 3. Let simulated nodes begin at the previous level, with a field like `fourth` in the simulator's plan. Randomize it
+//!    in the runs that use the feature, and add new messages to `level_needed`.
+//! 4. Test the feature before and after a raise. `Settings::level` makes a test node start at a lower level.
+//! 5. Update the level in `docs/compatibility.md`, the changelog, the test of `--version` and the manual's sample
+//!    output.
+//! 6. Run `just regenerate-scripts`, and then `.ci/long upgrade backups day mutants`.
 
 use std::fmt;
 

@@ -2,6 +2,22 @@
 //!
 //! Each entry holds a batch with all the commands proposed for the shard in one event loop turn. Nothing in this module
 //! depends on a clock, randomness or map iteration order, so every replica decodes the same commands.
+//!
+//! To add a write, follow the uses of `Action::Increment`:
+//!
+//! 1. Add a variant to `Action`, with a level that is not released yet. The compiler then asks for its value, its time
+//!    to live, whether its outcome depends on the stored value, and whether it can write a large value.
+//! 2. Encode it under a new `ACTION_` number in `encoding.rs`. The compiler doesn't require an arm in
+//!    `decode_extended`, so add the write to the fuzzers' samples, and test a round trip.
+//! 3. Apply it in `state/entries/writer.rs`. The result may depend only on the state and the command, and a failure is
+//!    an outcome, never a panic.
+//! 4. Give a new kind of outcome an encoding in `state/sessions/`, and its size in `session_bytes_added_max`. If it
+//!    changes a key, it also needs an arm in the watch history.
+//! 5. Teach the simulator to send it, and its model to predict it. Plant a bug that the model must find.
+//!
+//! By default, a new write is rejected on a nearly full disk, and waits under backpressure. `check_write` and
+//! `is_paced` have the exceptions. In the protocol, prefer a new message to a new field of `PutRequest`: an older node
+//! ignores an unknown field, and would overwrite the value.
 
 pub mod cluster;
 mod encoding;

@@ -1,5 +1,15 @@
 //! A node's settings as flags, environment variables and configuration file keys, and their conversion to the server's
 //! configuration.
+//!
+//! To add a setting, follow the uses of `connections_max`:
+//!
+//! 1. Add a field to `Config`, with its default in `Config::new`. Reject invalid values in `Config::check`, which also
+//!    runs for embedded nodes. Every node of a host gets the same value, unless `config/host.rs` divides or clears it.
+//! 2. Add an `Option` to `Keys`, with the attributes of a field of the same kind. State the default in the doc comment,
+//!    but give clap no default, because it would override the configuration file.
+//! 3. List the field in `Keys::or`, and a text or path also in `Keys::normalized`. Copy it in `Keys::config`, and test
+//!    that in `cli/tests.rs`: nothing else notices a flag that is accepted and ignored.
+//! 4. Put its name into a group in `cli/help.rs`, and add a row to `docs/settings.md`.
 
 mod tls;
 
