@@ -14,7 +14,7 @@ use crate::{
         topics::{DeliveryId, Position, Start},
     },
     model::{partition::Partition, watch_token::WatchToken},
-    text::{self, Decoder, pasted},
+    text::{self, pasted},
     tools::{ticket, topic_text},
 };
 
@@ -52,9 +52,7 @@ fn a_value() {
 
         let accepted = [
             text::decode(input).is_ok(),
-            is_binary(input),
             text::duration(typed).is_ok(),
-            text::loose_duration(typed).is_ok(),
             text::ttl(typed).is_ok(),
             text::date(typed).is_some_and(|span| !span.is_empty()),
             text::number::<i64>(typed).is_ok(),
@@ -82,11 +80,4 @@ fn reads_back<T: FromStr + Display + Debug + PartialEq>(typed: &str) -> bool {
     let Ok(value) = typed.parse::<T>() else { return false };
     assert_eq!(value.to_string().parse().ok(), Some(value));
     true
-}
-
-/// Decodes `input` the way `kv publish` does, and returns whether it was detected as binary.
-fn is_binary(input: &[u8]) -> bool {
-    let mut decoder = Decoder::text_or_binary(input, 16).unwrap();
-    while decoder.next_byte().unwrap().is_some() {}
-    decoder.is_binary()
 }

@@ -1,24 +1,21 @@
-//! Parses human-written input: text files in the encodings that editors commonly use, [durations](duration()),
-//! [dates](date()), [numbers](number()) and [sizes](size()).
-//!
-//! Windows tools write UTF-16 (PowerShell's `>`, for example), prefix UTF-8 with a byte-order mark, and end lines with
-//! CR LF. Very old tools end lines with just CR. All of these decode to the same text. Other encodings can't be
-//! identified from their bytes, so such files are rejected with an error that gives the line and the offending byte.
+//! Parses human-written input: [text files](reader()), [durations](duration()), [dates](date()), [numbers](number()) and
+//! [sizes](size()).
 
-mod binary;
 mod date;
-mod decoder;
 mod duration;
 mod number;
 pub mod pasted;
 mod size;
 
-use std::path::Path;
+use std::{
+    io::{self, Read},
+    path::Path,
+};
 
-use self::decoder::Unit;
+use encoding_rs_io::DecodeReaderBytesBuilder;
+
 pub use self::{
     date::date,
-    decoder::Decoder,
     duration::{duration, loose_duration, millis, ttl},
     number::{number, number_within, positive, whole_millis, whole_minutes},
     size::{NotSize, exact_size, size, size_as},
@@ -62,33 +59,39 @@ pub fn arguments_have_controls() -> bool {
     std::env::args_os().any(|argument| argument.to_string_lossy().contains(char::is_control))
 }
 
-/// The error returned for input that is neither valid UTF-8 nor valid UTF-16.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {what}; save the file as UTF-8")]
-pub struct NotText {
-    /// The 1-based line number of the first invalid byte.
-    line: usize,
-    what: String,
+/// Returns a reader that removes the byte-order mark from `input`, and transcodes it to UTF-8 if the mark says that it is
+/// UTF-16, which PowerShell's `>` writes. Any other input passes through unchanged, and is not validated.
+///
+/// The first read waits for three bytes, which is the length of the longest mark.
+pub fn reader(input: impl Read) -> impl Read {
+    // `chain` stops reading at the first EOF. Otherwise a terminal would wait for a second Ctrl-D.
+    let input = input.chain(io::empty());
+    let mut builder = DecodeReaderBytesBuilder::new();
+    builder.utf8_passthru(true).strip_bom(true);
+    builder.build_with_buffer(input, vec![0; 256 * 1024]).expect("the buffer holds a character")
 }
 
-/// Decodes the contents of a text file, removing a leading byte-order mark and normalizing line endings to LF.
+/// Checks that `bytes` are valid UTF-8.
 ///
 /// # Errors
-/// Fails if the contents are neither valid UTF-8 nor valid UTF-16.
-pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
-    let (first, rest) = bytes.split_at(bytes.len().min(2));
-    let mut decoder = Decoder::new(first.to_vec(), rest);
-    let decoded: Vec<u8> = std::iter::from_fn(|| decoder.next_byte().expect("a slice can be read")).collect();
-    let text = std::str::from_utf8(&decoded).map_err(|error| {
-        let (good, bad) = decoded.split_at(error.valid_up_to());
-        let what = match decoder.first_invalid {
-            None => format!("the byte 0x{:02x} is not valid UTF-8", bad[0]),
-            Some(Unit::Whole(unit)) => format!("the code unit 0x{unit:04x} is not valid UTF-16"),
-            Some(Unit::Half) => "it is UTF-16 that ends with an incomplete character".to_owned(),
-        };
-        NotText { line: good.iter().filter(|byte| **byte == b'\n').count() + 1, what }
-    })?;
-    Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned())
+/// Returns a message that names the first invalid byte.
+pub fn utf8(bytes: &[u8]) -> Result<&str, String> {
+    let invalid = |at: usize| format!("the byte 0x{:02x} is not valid UTF-8; save the file as UTF-8", bytes[at]);
+    str::from_utf8(bytes).map_err(|error| invalid(error.valid_up_to()))
+}
+
+/// Decodes the contents of a text file with [`reader`], and replaces CR LF line endings with LF.
+///
+/// # Errors
+/// Returns a message with the line of the first byte that is not valid UTF-8.
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
+    let mut decoded = Vec::new();
+    reader(bytes).read_to_end(&mut decoded).expect("a slice can be read");
+    let lines = (1..).zip(decoded.split(|byte| *byte == b'\n'));
+    let lines = lines.map(|(number, line)| {
+        utf8(line.strip_suffix(b"\r").unwrap_or(line)).map_err(|cause| format!("line {number}: {cause}"))
+    });
+    Ok(lines.collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
 #[cfg(test)]
@@ -102,12 +105,17 @@ mod tests {
     }
 
     #[test]
-    fn all_encodings_and_line_endings_decode_the_same() {
-        let marked = format!("\u{feff}{CLEAN}");
-        for text in [CLEAN, &marked, &marked.replace('\n', "\r\n"), &CLEAN.replace('\n', "\r")] {
-            assert_eq!(decode(text.as_bytes()).as_deref(), Ok(CLEAN), "{text:?}");
-            assert_eq!(decode(&utf16(text, u16::to_le_bytes)).as_deref(), Ok(CLEAN), "{text:?}");
-            assert_eq!(decode(&utf16(text, u16::to_be_bytes)).as_deref(), Ok(CLEAN), "{text:?}");
+    fn files_from_notepad_and_powershell_decode_like_clean_ones() {
+        let windows = CLEAN.replace('\n', "\r\n");
+        let marked = format!("\u{feff}{windows}");
+        for saved in [
+            CLEAN.into(),
+            windows.into_bytes(),
+            utf16(&marked, u16::to_le_bytes),
+            utf16(&marked, u16::to_be_bytes),
+            marked.into_bytes(),
+        ] {
+            assert_eq!(decode(&saved).as_deref(), Ok(CLEAN), "{}", saved.escape_ascii());
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
     }
@@ -119,12 +127,23 @@ mod tests {
 
     #[test]
     fn other_bytes_are_refused_with_their_line() {
-        let refused = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
-        assert_eq!(refused(b"a\nb\r\nc\xfc"), "line 3: the byte 0xfc is not valid UTF-8; save the file as UTF-8");
-        assert_eq!(
-            refused(b"\xff\xfea\0\n\0\x00\xd8"),
-            "line 2: the code unit 0xd800 is not valid UTF-16; save the file as UTF-8"
-        );
-        assert!(refused(b"\xff\xfea").contains("an incomplete character"));
+        for bytes in [&b"a\nb\r\nc\xfc"[..], b"\xef\xbb\xbfa\nb\r\nc\xfc"] {
+            assert_eq!(decode(bytes).unwrap_err(), "line 3: the byte 0xfc is not valid UTF-8; save the file as UTF-8");
+        }
+    }
+
+    #[test]
+    fn the_input_is_not_read_again_after_its_end() {
+        struct Terminal(u32);
+        impl Read for Terminal {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                self.0 += 1;
+                Ok(0)
+            }
+        }
+
+        let mut terminal = Terminal(0);
+        assert_eq!(io::read_to_string(reader(&mut terminal)).unwrap(), "");
+        assert_eq!(terminal.0, 1);
     }
 }

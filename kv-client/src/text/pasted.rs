@@ -1,28 +1,22 @@
 //! Normalizes the values of flags and environment variables, in the same way for `kv` and the server.
 //!
-//! Text copied from a web page can contain non-breaking spaces and typographic dashes. An environment file written on
-//! Windows ends each value with a carriage return, and `docker --env-file` preserves quotes.
+//! An environment file written on Windows ends each value with a carriage return, `docker --env-file` preserves quotes,
+//! and `$(cat FILE)` keeps the byte-order mark of a file that Notepad saved.
 
 use std::path::{Path, PathBuf};
 
-/// Zero-width characters: the soft hyphen, zero-width spaces and joiners, directional marks, and the byte-order mark.
-const INVISIBLE: [char; 8] =
-    ['\u{ad}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{200e}', '\u{200f}', '\u{2060}', '\u{feff}'];
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// Normalizes pasted text. Strips surrounding whitespace and quotes, removes invisible characters, converts dashes to
-/// ASCII hyphens, and collapses each run of whitespace into one space.
+/// Strips `typed` as [`bare`] does, and collapses each run of whitespace into one space.
 #[must_use]
 pub fn text(typed: &str) -> String {
-    let is_dash = |one: char| matches!(one, '\u{2010}'..='\u{2015}' | '\u{2212}');
-    let plain = bare(typed).replace(INVISIBLE, "").replace(is_dash, "-");
-    plain.split_whitespace().collect::<Vec<_>>().join(" ")
+    bare(typed).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Strips surrounding whitespace and invisible characters from `typed`, and then one pair of enclosing quotes.
+/// Strips a byte-order mark and surrounding whitespace from `typed`, and then one pair of enclosing quotes.
 #[must_use]
 pub fn bare(typed: &str) -> &str {
-    let typed = typed.trim_matches(|one: char| one.is_whitespace() || INVISIBLE.contains(&one));
+    let typed = typed.trim_start_matches('\u{feff}').trim();
     QUOTES.iter().find_map(|(open, close)| typed.strip_prefix(*open)?.strip_suffix(*close)).unwrap_or(typed)
 }
 

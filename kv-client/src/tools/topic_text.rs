@@ -52,7 +52,7 @@ pub fn age_limit(text: &str) -> Result<Limit<Duration>, String> {
 pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
     const EXAMPLE: &str = "a backoff looks like 1s..10m";
     let pause = |pause: &str| text::duration(pause).map_err(|why| format!("{why}; {EXAMPLE}"));
-    let typed = text::pasted::text(typed).replace('…', "...");
+    let typed = text::pasted::text(typed);
 
     // Treat a third dot as part of the range separator, unless it could equally well start a fraction.
     if typed.contains("....") || (typed.starts_with('.') && typed.contains("...")) {

@@ -29,7 +29,7 @@ fn each_variable_may_have_spaces_line_ends_and_quotes_around_it() {
         let plain = ran(value);
         assert_ne!(plain.status.code(), Some(2), "{name}: {plain:?}");
 
-        let forms = [format!(" {value}\r\n"), format!("\u{feff}{value}\u{a0}\u{200b}"), format!("\"{value}\"\r")];
+        let forms = [format!(" {value}\r\n"), format!("\u{feff}{value}\u{a0}"), format!("\"{value}\"\r")];
         misread.extend(forms.into_iter().filter(|form| ran(form) != plain).map(|form| format!("{name}={form:?}")));
     }
     assert!(misread.is_empty(), "{misread:#?}");

@@ -26,15 +26,13 @@ fn all_ways_to_save_a_text_give_the_same_messages() {
     // The UTF-16 code unit for U+010A contains the byte 0x0A (LF).
     let text = "one \u{10a}\n\nZürich 🏔\n";
     let joined = "\u{feff}one \u{10a}\r\n\r\n\u{feff}Zürich 🏔\r\n\u{feff}";
-    for saved in [&text.replace('\n', "\r"), joined, text.trim_end()] {
-        for input in [saved.into(), utf16(saved, u16::to_le_bytes), utf16(saved, u16::to_be_bytes)] {
-            assert_eq!(published(&cluster, "", &input), text.as_bytes(), "{input:?}");
-        }
+    let wide = [u16::to_le_bytes, u16::to_be_bytes].map(|bytes| utf16(joined, bytes));
+    for input in [joined.into(), text.trim_end().into()].into_iter().chain(wide) {
+        assert_eq!(published(&cluster, "", &input), text.as_bytes(), "{input:?}");
     }
 
     let with_heading = utf16("\u{feff}job\r\na\r\nb\r\n", u16::to_le_bytes);
     assert_eq!(published(&cluster, "--from-line 2", &with_heading), b"a\nb\n");
-    assert_eq!(published(&cluster, "", b"Z\x9frich\rb\r"), b"Z\x9frich\nb\n");
 }
 
 #[test]
@@ -46,7 +44,7 @@ fn binary_lines_keep_their_bytes() {
         b"a\0\0\0\n\0\n",
         b"\r\x01\x02\n",
         b"\xff\rb\n",
-        b"text\n\0\na\rb\n\xef\xbb\xbfc\n",
+        b"text\n\0\na\rb\nc\xef\xbb\xbf\n",
     ] {
         assert_eq!(published(&cluster, "", input), input);
     }
@@ -56,7 +54,7 @@ fn binary_lines_keep_their_bytes() {
 #[test]
 fn the_lines_before_a_broken_one_are_published() {
     let cluster = with_topic("--queue --group g");
-    let input = [&b"\xff\xfea\0\n\0\x00\xd8"[..], &utf16("\nand more lines\n", u16::to_le_bytes)].concat();
+    let input = format!("a\n{}\nand more lines\n", "x".repeat(kv_client::VALUE_BYTES_MAX + 1)).into_bytes();
 
     cluster.run(&words("publish t"), &input).fails(2, "--from-line 2 ");
     assert_eq!(cluster.ok("consume t --group g --wait 0"), "a\n");
@@ -69,7 +67,7 @@ fn no_line_waits_for_later_input() {
     assert_eq!(json(&subscriber.line())["event"], "started");
 
     let wide = |text| utf16(text, u16::to_le_bytes);
-    for parts in [["a\n", "b\n"].map(Vec::from), ["a\r", "\nb\r\n"].map(Vec::from), ["a\r\n", "b\r\nc"].map(wide)] {
+    for parts in [["a\n", "b\n"].map(Vec::from), ["a\r\n", "b\r\n"].map(Vec::from), ["\u{feff}a\r\n", "b\r\nc"].map(wide)] {
         let mut publisher = cluster.spawn("publish t", None);
         for (part, value) in parts.iter().zip(["a", "b"]) {
             publisher.child.stdin.as_mut().unwrap().write_all(part).unwrap();

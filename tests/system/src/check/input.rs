@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, BufRead, BufReader, Read},
+    io::{BufRead, BufReader, Read},
     path::Path,
 };
 
@@ -24,51 +24,36 @@ pub(crate) enum Input {
     Jepsen(JepsenHistory),
 }
 
-/// Reads and parses the history file at `path`. Accepts UTF-8 or UTF-16, with or without a byte order mark, and any
-/// line endings.
+/// Reads and parses the history file at `path`. Accepts UTF-8, or UTF-16 with a byte order mark.
 ///
-/// JSON Lines in UTF-8 is parsed line by line, so that a large history is only held in memory once. Other files are
+/// JSON Lines is parsed line by line, so that a large history is only held in memory once. Other files are
 /// read in full first.
 pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, String> {
     let file = File::open(path).map_err(|fault| fault.to_string())?;
-    let mut input = BufReader::with_capacity(1 << 20, file);
-    if input.fill_buf().map_err(|fault| fault.to_string())?.starts_with(BYTE_ORDER_MARK) {
-        input.consume(BYTE_ORDER_MARK.len());
-    }
-
-    if is_run(input.fill_buf().map_err(|fault| fault.to_string())?) {
-        return read_run(BufReader::with_capacity(1 << 20, LineEnds { input, after_return: false }));
+    let mut input = text::reader(file);
+    let mut beginning = Vec::new();
+    input.by_ref().take(1 << 20).read_to_end(&mut beginning).map_err(|fault| fault.to_string())?;
+    let input = BufReader::with_capacity(1 << 20, beginning.chain(input));
+    if is_run(&beginning) {
+        return read_run(input);
     }
 
     let mut bytes = Vec::new();
     input.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|fault| fault.to_string())?;
     if bytes.len() as u64 > TEXT_BYTES_MAX {
-        return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in UTF-8 JSON Lines format"));
+        return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in JSON Lines format"));
     }
 
-    // Fast path that avoids a copy. Large histories are plain UTF-8.
-    if let Ok(text) = str::from_utf8(&bytes)
-        && !bytes.contains(&b'\r')
-        && !bytes.contains(&0)
-    {
-        return read_text(text, read_jepsen);
-    }
-    match text::decode(&bytes) {
-        Ok(text) => {
-            drop(bytes);
-            read_text(&text, read_jepsen)
-        }
+    match str::from_utf8(&bytes) {
+        Ok(text) => read_text(text, read_jepsen),
         // A register log can have arbitrary text between its operations, so invalid bytes are tolerated there. The
         // other formats don't allow them.
-        Err(fault) => match read_jepsen(&String::from_utf8_lossy(&bytes)) {
+        Err(_) => match read_jepsen(&String::from_utf8_lossy(&bytes)) {
             Ok(log) if !has_replaced_bytes(&log) => Ok(Input::Jepsen(log)),
-            _ => Err(fault.to_string()),
+            _ => read_text(&text::decode(&bytes)?, read_jepsen),
         },
     }
 }
-
-/// The UTF-8 byte order mark, which some editors put at the start of a file.
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 fn has_replaced_bytes(log: &JepsenHistory) -> bool {
     format!("{log:?}").contains(char::REPLACEMENT_CHARACTER)
@@ -96,29 +81,6 @@ fn read_text(text: &str, read_jepsen: JepsenReader) -> Result<Input, String> {
         return Ok(Input::Run(Box::new(Run { history, ..Run::default() })));
     }
     read_jepsen(text).map(Input::Jepsen).map_err(|fault| fault.to_string())
-}
-
-/// A reader that converts CR and CRLF line endings in JSON Lines input to LF. For CRLF, it replaces the two bytes with
-/// LF and a space, which JSON ignores. This is safe because JSON strings never contain an unescaped CR or LF.
-struct LineEnds<R> {
-    input: R,
-    after_return: bool,
-}
-
-impl<R: Read> Read for LineEnds<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.input.read(buffer)?;
-        for byte in &mut buffer[..count] {
-            let is_return = *byte == b'\r';
-            if is_return {
-                *byte = b'\n';
-            } else if self.after_return && *byte == b'\n' {
-                *byte = b' ';
-            }
-            self.after_return = is_return;
-        }
-        Ok(count)
-    }
 }
 
 /// Returns whether `text` is a history in the format that the simulator prints: `7 c2 120@3500 put ...`.
@@ -150,7 +112,7 @@ mod tests {
     fn a_history_reads_the_same_however_it_was_saved() {
         for text in [RUN, PRINTED, REGISTER] {
             let clean = read_bytes(text.as_bytes()).unwrap();
-            for ends in ["\n", "\r\n", "\r"] {
+            for ends in ["\n", "\r\n"] {
                 let text = text.replace('\n', ends);
                 let marked = format!("\u{feff}{text}");
                 let utf16 =
@@ -158,7 +120,6 @@ mod tests {
                 for saved in [
                     text.clone().into_bytes(),
                     marked.clone().into_bytes(),
-                    utf16(&text, u16::to_le_bytes),
                     utf16(&marked, u16::to_le_bytes),
                     utf16(&marked, u16::to_be_bytes),
                 ] {

@@ -34,12 +34,8 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     typed::duration(&pasted::text(text))
 }
 
-/// Removes copy-and-paste artefacts, such as enclosing quotes and invisible characters, from an endpoint list. The
-/// query string after `?` keeps its spaces and dashes, since it may contain file names.
+/// Strips surrounding whitespace and quotes from an endpoint list.
 #[allow(clippy::unnecessary_wraps, reason = "clap takes a parser that returns a result")]
 pub(super) fn endpoints(text: &str) -> Result<String, Infallible> {
-    Ok(match pasted::bare(text).split_once('?') {
-        Some((list, query)) => format!("{}?{query}", pasted::text(list)),
-        None => pasted::text(text),
-    })
+    Ok(pasted::bare(text).to_owned())
 }

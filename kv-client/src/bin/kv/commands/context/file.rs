@@ -102,7 +102,7 @@ impl Contexts {
     }
 
     fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-        let text = text::decode(bytes).map_err(|error| error.to_string())?;
+        let text = text::decode(bytes)?;
         toml::from_str(&text).map_err(|error| {
             let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
             let cause =
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn any_file_reads_the_same_once_stored_or_is_refused_without_its_token() {
         let text = "current = 'a'\n[contexts.a]\nendpoints = 'h:1'\ntoken = 'kv_1'\n";
-        let seeds = vec![text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()];
+        let seeds = vec![text.into(), format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()];
         let stored = |bytes: &[u8]| Contexts::parse::<Contexts>(bytes).map(|read| toml::to_string(&read).unwrap());
 
         Target { name: "contexts", runs: 2_000, bytes_max: 512, seeds }.run(|input| match stored(input) {

@@ -80,7 +80,7 @@ pub(crate) fn read(path: Option<&Path>) -> Result<Script, Exit> {
 }
 
 fn parse(bytes: &[u8]) -> Result<Script, String> {
-    let text = text::decode(bytes).map_err(|error| error.to_string())?;
+    let text = text::decode(bytes)?;
     let mut script = Script::default();
     let mut add = |place: String, statement: Result<Option<Statement>, String>| {
         if let Some(statement) = statement.map_err(|why| format!("{place}: {why}"))? {
@@ -309,7 +309,7 @@ mod tests {
         let counted = r#"{"op":"incr","key":"n","by":-1}{"op":"put","key":"a","value":"","keep_ttl":true}"#.to_owned();
         let texts = [LINES.to_owned(), more, counted, OBJECTS.join("\n"), format!("[{}]", OBJECTS.join(",\n"))];
         let mut seeds = texts.map(String::into_bytes).to_vec();
-        seeds.push(LINES.encode_utf16().flat_map(u16::to_le_bytes).collect());
+        seeds.push(format!("\u{feff}{LINES}").encode_utf16().flat_map(u16::to_le_bytes).collect());
 
         Target { name: "txn", runs: 4_000, bytes_max: 1_024, seeds }.run_on_text(|input| {
             let why = match parse(input) {

@@ -5,7 +5,7 @@
 
 use std::{
     ffi::OsString,
-    io::{IsTerminal, Read},
+    io::{BufRead, BufReader, IsTerminal, Read},
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use kv_client::{
     Client, ErrorKind, Outcome, VALUE_BYTES_MAX,
     console::topics::published_line,
-    text::{self, Decoder},
+    text,
     topics::{self, BATCH_MAX, Published, Topic},
 };
 use serde_json::json;
@@ -42,7 +42,7 @@ pub(crate) struct Publish {
     /// The message, or - to read all of standard input as one message. If omitted, each line of standard input is a
     /// message
     ///
-    /// Line input may be UTF-16, and lines may end with LF, CR LF or CR
+    /// Lines may end with LF or CR LF, and may be UTF-16 with a byte-order mark
     value: Option<OsString>,
     /// Read the message from this file
     #[arg(long, conflicts_with = "value")]
@@ -181,9 +181,17 @@ impl Lines {
 /// read that might block, and before an error is returned.
 fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<Bytes>, String>>) -> Result<(), String> {
     let unreadable = |error| format!("standard input: {error}");
-    let mut input = Decoder::text_or_binary(file, BUFFER_BYTES).map_err(unreadable)?;
+    let mut file = BufReader::new(file);
+    let file: Box<dyn Read> = match file.fill_buf().map_err(unreadable)? {
+        [0xff, 0xfe, 0, 0, ..] => return Err("the input is UTF-32; save it as UTF-8 or UTF-16".to_owned()),
+        [] => Box::new(std::io::empty()),
+        // `text::reader` waits for three bytes, which would delay a shorter first line until the next one arrives.
+        [b'\n'] | [_, b'\n'] => Box::new(file),
+        _ => Box::new(text::reader(file)),
+    };
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, file);
     for skipped in 0..first - 1 {
-        if !skip_line(&mut input).map_err(unreadable)? {
+        if input.skip_until(b'\n').map_err(unreadable)? == 0 {
             return Err(format!("--from-line is {first}, and the input ends with line {skipped}"));
         }
     }
@@ -195,7 +203,10 @@ fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<B
         }
     };
     for number in (first..u64::MAX).take_while(|_| !batches.is_closed()) {
-        let line = read_line(&mut input, number == 1, || send(&mut batch)).inspect_err(|_| send(&mut batch));
+        if !input.buffer().contains(&b'\n') {
+            send(&mut batch);
+        }
+        let line = read_line(&mut input).inspect_err(|_| send(&mut batch));
         let Some(line) = line.map_err(|why| format!("line {number}: {why}"))? else { break };
 
         batch.push(line);
@@ -208,49 +219,16 @@ fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<B
     Ok(())
 }
 
-/// Skips one line of any length. Returns `false` if the input was already at EOF.
-fn skip_line(input: &mut Decoder<impl Read>) -> std::io::Result<bool> {
-    let mut has_bytes = false;
-    loop {
-        match input.next_byte()? {
-            None => return Ok(has_bytes),
-            Some(b'\n') => return Ok(true),
-            Some(_) => has_bytes = true,
-        }
-    }
-}
-
-/// Reads the next line, without its line ending, or returns `None` at EOF. Leading byte order marks are stripped from
-/// text lines. Calls `before_waiting` before any read that might block.
-fn read_line(
-    input: &mut Decoder<impl Read>,
-    is_first: bool,
-    mut before_waiting: impl FnMut(),
-) -> Result<Option<Bytes>, String> {
+/// Reads the next line, without its line ending and a leading byte order mark, or returns `None` at EOF.
+fn read_line(input: &mut impl BufRead) -> Result<Option<Bytes>, String> {
     let mut line = Vec::new();
-    let has_end = loop {
-        if input.may_wait() {
-            before_waiting();
-        }
-        match input.next_byte().map_err(|error| error.to_string())? {
-            None => break false,
-            Some(b'\n') => break true,
-            Some(_) if line.len() == VALUE_BYTES_MAX => return Err("a message has at most 1 MiB".to_owned()),
-            Some(byte) => line.push(byte),
-        }
-    };
+    let line_bytes_max = BYTE_ORDER_MARK.len() + VALUE_BYTES_MAX + "\r\n".len();
+    input.take(line_bytes_max as u64).read_until(b'\n', &mut line).map_err(|error| error.to_string())?;
 
-    // UTF-32 starts with the same byte order mark as UTF-16, and then decodes as text with NUL characters.
-    if input.is_utf16() && (line.contains(&0) || str::from_utf8(&line).is_err()) {
-        return Err("the input begins as UTF-16, but this line is not valid UTF-16; save it as UTF-8".to_owned());
+    let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&line);
+    let message = line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n")).unwrap_or(line);
+    if message.len() > VALUE_BYTES_MAX {
+        return Err("a message has at most 1 MiB".to_owned());
     }
-
-    // The decoder does not normalize CR LF in binary lines, so strip the CR here.
-    let mut message = line.strip_suffix(b"\r").filter(|_| has_end).unwrap_or(&line);
-    while (is_first || !input.is_binary())
-        && let Some(rest) = message.strip_prefix(BYTE_ORDER_MARK)
-    {
-        message = rest;
-    }
-    Ok((has_end || !message.is_empty()).then(|| Bytes::copy_from_slice(message)))
+    Ok((!line.is_empty()).then(|| Bytes::copy_from_slice(message)))
 }

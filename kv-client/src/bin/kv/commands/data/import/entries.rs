@@ -9,7 +9,7 @@ use serde_json::Deserializer;
 
 use super::{
     etcd::{Dump, DumpOptions, Report},
-    objects::{InputError, Object, Objects, Part, Quotes},
+    objects::{self, InputError, Object, Part, Quotes},
 };
 use crate::commands::data::record::{self, NO_VALUE, Record};
 
@@ -35,7 +35,7 @@ pub(super) fn read(
     options: DumpOptions,
     mut take: impl FnMut(Entry) -> bool,
 ) -> Result<Report, InputError> {
-    let mut objects = Objects::new(input, from_line)?;
+    let mut objects = objects::open(input, from_line)?;
     let mut dump = Dump::new(options);
     while let Some(object) = objects.next()? {
         let resume = match recognize(&object).map_err(|cause| InputError { line: object.line, cause })? {
@@ -256,13 +256,14 @@ mod tests {
         (entries, end)
     }
 
-    /// Returns `text` in every combination of line ending (LF, CR LF, CR) and encoding (UTF-8, UTF-16LE, UTF-16BE).
+    /// Returns `text` in every combination of line ending (LF, CR LF) and encoding (UTF-8, UTF-16LE, UTF-16BE).
     fn all_encodings(text: &str) -> Vec<Vec<u8>> {
         let mut files = Vec::new();
-        for end in ["\n", "\r\n", "\r"] {
+        for end in ["\n", "\r\n"] {
             let text = text.replace('\n', end);
-            files.push(text.encode_utf16().flat_map(u16::to_le_bytes).collect());
-            files.push(text.encode_utf16().flat_map(u16::to_be_bytes).collect());
+            let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+            files.push(marked.encode_utf16().flat_map(u16::to_le_bytes).collect());
+            files.push(marked.encode_utf16().flat_map(u16::to_be_bytes).collect());
             files.push(text.into_bytes());
         }
         files
@@ -310,7 +311,8 @@ mod tests {
             for cut in 1..file.len() {
                 let (before, behind) = file.split_at(cut);
                 assert_eq!(outcome(before.chain(behind), 1), whole, "{}", before.escape_ascii());
-                assert!(outcome(before, 1).1.is_err(), "{}", before.escape_ascii());
+                // An input that ends within the first character after a byte-order mark is empty.
+                assert!(cut < 4 || outcome(before, 1).1.is_err(), "{}", before.escape_ascii());
             }
         }
     }

@@ -14,7 +14,6 @@
 mod entries;
 mod etcd;
 mod objects;
-mod text;
 
 use std::{
     collections::HashSet,

@@ -8,11 +8,10 @@
 //! An etcd dump is a single object of unbounded size, with its keys in the `kvs` array. The array's elements are
 //! yielded one at a time, followed by the enclosing object with an empty array.
 
-use std::io::Read;
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use kv_client::text;
 use memchr::{memchr_iter, memchr3};
-
-use super::text::Text;
 
 /// Maximum size of one JSON object in an import, in bytes. This fits the largest key and value with every byte escaped.
 /// Larger objects are rejected.
@@ -59,7 +58,7 @@ pub(super) struct InputError {
 /// Reads the JSON objects of an input one at a time, starting at a given line.
 #[derive(Debug)]
 pub(super) struct Objects<R> {
-    text: Text<R>,
+    text: BufReader<R>,
     from_line: u64,
     /// The input line that contains the next unread byte.
     line: u64,
@@ -89,12 +88,33 @@ impl OpenObject {
     }
 }
 
-impl<R: Read> Objects<R> {
-    pub(super) fn new(input: R, from_line: u64) -> Result<Self, InputError> {
-        let text = Text::new(input).map_err(|cause| InputError { line: 1, cause })?;
-        Ok(Self { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None })
-    }
+/// Starts reading the JSON objects of `input` at `from_line`. Rejects the kinds of file that users import by mistake.
+pub(super) fn open(mut input: impl Read, from_line: u64) -> Result<Objects<impl Read>, InputError> {
+    let mut first = Vec::new();
+    input.by_ref().take(4).read_to_end(&mut first).map_err(|error| unreadable(1, &error))?;
+    let cause = match first[..] {
+        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] | [b'P', b'K', 3, 4] | [0xfd, b'7', b'z', b'X'] => {
+            "it is compressed; unpack it, as in `gzip -dc FILE | kv import -`"
+        }
+        [0, 0, 0, 0] => {
+            "it is not text; instead of an etcd snapshot, import the output of `etcdctl get \"\" --prefix -w json`"
+        }
+        [0xff, 0xfe, 0, 0] | [_, 0, ..] | [0, ..] => {
+            "it is UTF-32, UTF-16 without a byte-order mark, or not text; save the file as UTF-8"
+        }
+        _ => {
+            let text = BufReader::with_capacity(64 * 1024, text::reader(Cursor::new(first).chain(input)));
+            return Ok(Objects { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None });
+        }
+    };
+    Err(InputError { line: 1, cause: cause.to_owned() })
+}
 
+fn unreadable(line: u64, error: &io::Error) -> InputError {
+    InputError { line, cause: format!("it can't be read: {error}") }
+}
+
+impl<R: Read> Objects<R> {
     /// Returns the next JSON object, or `None` at the end of the input. An object is returned as soon as its line ends
     /// or the next object starts, so reading from a pipe never waits for input beyond a complete line.
     pub(super) fn next(&mut self) -> Result<Option<Object>, InputError> {
@@ -138,7 +158,7 @@ impl<R: Read> Objects<R> {
     }
 
     fn close_object(&mut self, OpenObject { line, offset, part, bytes, .. }: OpenObject) -> Result<Object, InputError> {
-        let text = self.text.checked(&bytes).map_err(|cause| InputError { line, cause })?.to_owned();
+        let text = text::utf8(&bytes).map_err(|cause| InputError { line, cause })?.to_owned();
         self.skip_gap(Some(line))?;
         let ends_line = matches!(self.peek()?, None | Some(b'\n'));
         let next_line = self.line + u64::from(ends_line);
@@ -184,7 +204,7 @@ impl<R: Read> Objects<R> {
                 (b'{', _) => break,
                 (b']', _) if self.dump.is_some() => break,
                 (b'[', false) | (b']', true) if self.dump.is_none() => self.is_in_array = byte == b'[',
-                (b',' | b' ' | b'\t' | 0x0b | 0x0c, _) => {}
+                (b',' | b' ' | b'\t' | b'\r' | 0x0b | 0x0c, _) => {}
                 _ => {
                     strange = vec![byte];
                     column = self.offset + 1;
@@ -206,7 +226,7 @@ impl<R: Read> Objects<R> {
         }
 
         let first = strange.utf8_chunks().next().filter(|chunk| chunk.valid().is_empty());
-        let cause = match (self.text.checked(first.map_or(&[][..], |chunk| chunk.invalid())), behind) {
+        let cause = match (text::utf8(first.map_or(&[][..], |chunk| chunk.invalid())), behind) {
             (Err(cause), _) => cause,
             (Ok(_), Some(line)) if line < self.line => format!("trailing characters in line {}", self.line),
             (Ok(_), Some(_)) => format!("column {column}: trailing characters"),
@@ -235,7 +255,7 @@ impl<R: Read> Objects<R> {
 
     fn fill_buffer(&mut self) -> Result<&[u8], InputError> {
         let line = self.line;
-        self.text.fill_buffer().map_err(|cause| InputError { line, cause })
+        self.text.fill_buf().map_err(|error| unreadable(line, &error))
     }
 
     fn peek(&mut self) -> Result<Option<u8>, InputError> {
@@ -245,10 +265,11 @@ impl<R: Read> Objects<R> {
     /// Consumes `length` buffered bytes, and updates the current line number and offset.
     fn consume(&mut self, length: usize) {
         self.offset += length;
-        for line_end in memchr_iter(b'\n', self.text.consume(length)) {
+        for line_end in memchr_iter(b'\n', &self.text.buffer()[..length]) {
             self.line += 1;
             self.offset = length - line_end - 1;
         }
+        self.text.consume(length);
     }
 }
 
@@ -342,10 +363,23 @@ mod tests {
     fn an_object_may_have_16_mib_and_no_byte_more() {
         let first_of = |bytes: usize| {
             let text = format!("{{\"{}\"}}", "a".repeat(bytes - 4));
-            let mut objects = Objects::new(text.as_bytes(), 1).unwrap();
+            let mut objects = open(text.as_bytes(), 1).unwrap();
             objects.next().map(|object| object.unwrap().text.len())
         };
         assert_eq!(first_of(OBJECT_BYTES_MAX), Ok(OBJECT_BYTES_MAX));
         assert!(first_of(OBJECT_BYTES_MAX + 1).unwrap_err().cause.contains("larger than 16 MiB"));
+    }
+
+    #[test]
+    fn other_input_is_refused_with_its_cause() {
+        for (bytes, cause) in [
+            (&b"{\"\xfc\":1}"[..], "the byte 0xfc"),
+            (b"{\0}\0", "UTF-16 without a byte-order mark"),
+            (b"\xff\xfe\0\0", "UTF-32"),
+            (b"\x1f\x8b\x08", "compressed"),
+        ] {
+            let error = open(bytes, 1).and_then(|mut objects| objects.next()).unwrap_err();
+            assert!(error.cause.contains(cause), "{error:?}");
+        }
     }
 }
