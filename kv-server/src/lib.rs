@@ -29,6 +29,7 @@ mod admin;
 mod api;
 mod config;
 mod convert;
+#[doc(hidden)] // Only for the `kv-server` binary and the tests.
 pub mod disk;
 mod net;
 mod node;

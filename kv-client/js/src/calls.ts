@@ -29,7 +29,7 @@ import { isTemporary, KvError, mayPass, unknownOutcome } from "./errors.js";
 import { chainFrom, hasNewerPut, holdsUp, isFirst, joinLanes, leaveLanes, queueOf } from "./lanes.js";
 import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
-import { chainLength, pack, type Request, unpack } from "./requests.js";
+import { pack, type Request, unpack } from "./requests.js";
 import { readError } from "./results.js";
 import {
   backoffMs,
@@ -62,7 +62,7 @@ interface Sent extends Request {
  * in the backlog would wait until just before its timeout, leaving no time to store the newest value.
  */
 function yieldsToNewerPut(call: Call, hello: wire.Hello): boolean {
-  const isBacklog = queueOf(call).size > (call.refusal ? 1 : chainLength(hello));
+  const isBacklog = queueOf(call).size > (call.refusal ? 1 : hello.limits.batch_messages);
   const isLate = timeLeftMs(call) < call.timeoutMs / 4;
   return call.method === "put" && isLate && isBacklog && isFirst(call) && hasNewerPut(call);
 }
@@ -280,7 +280,7 @@ export class Calls implements Listener {
 
   #sendChain(first: Call, hello: wire.Hello, freeSlots: number): void {
     let previous: number | undefined;
-    let room = mayResend(first) ? 1 : Math.min(chainLength(hello), freeSlots);
+    let room = mayResend(first) ? 1 : Math.min(hello.limits.batch_messages, freeSlots);
 
     for (const call of chainFrom(first)) {
       // The server may reject most of a chain, so limit the amount of data that is pipelined.
@@ -337,10 +337,7 @@ export class Calls implements Listener {
     call.follows = follows;
     for (const member of request.calls) member.isSent = true;
 
-    // Older servers don't announce large responses, so a probe could mistake a large read for a dead connection.
-    if (isWrite(call) || limits.batch_messages) {
-      this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), call, sent);
-    }
+    this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), call, sent);
     return id;
   }
 

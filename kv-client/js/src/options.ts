@@ -134,10 +134,7 @@ export interface Rights {
    */
   read?: readonly string[];
   write?: readonly string[];
-  /**
-   * Individual keys that the holder may read. Socket servers of release 0.1.4 reject a ticket that lists any key here
-   * or in `writeKeys`.
-   */
+  /** Individual keys that the holder may read. */
   readKeys?: readonly string[];
   writeKeys?: readonly string[];
   /** Whether the ticket grants every permission. The server rejects such tickets from browsers. */

@@ -30,11 +30,6 @@ export interface Request {
   params: Params;
 }
 
-/** Returns the maximum number of writes in a chain. This is 1 for older servers, which would run them in any order. */
-export function chainLength({ chains, limits }: wire.Hello): number {
-  return (chains && limits.batch_messages) || 1;
-}
-
 /** Builds the request for `first`, including any calls queued behind it that can share the request. */
 export function pack(first: Call, hello: wire.Hello): Request {
   // A resend must contain the same messages, even abandoned ones, because the messages' offsets depend on it.
@@ -43,9 +38,9 @@ export function pack(first: Call, hello: wire.Hello): Request {
   const queue = queueOf(first);
   const { method, params } = first;
   const isPublish = method === "publish";
-  const isBacklog = queue.size > chainLength(hello) && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
+  const isBacklog = queue.size > hello.limits.batch_messages && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
   const mostAddends = method === "increment" && isBacklog ? Infinity : 1;
-  const mostCalls = isPublish ? (hello.limits.batch_messages ?? 1) : mostAddends;
+  const mostCalls = isPublish ? hello.limits.batch_messages : mostAddends;
 
   const room = Math.min(hello.limits.request_bytes, MOST_BYTES) - ENVELOPE_BYTES;
   const calls = [first];
@@ -60,7 +55,7 @@ export function pack(first: Call, hello: wire.Hello): Request {
     calls.push(call);
   }
 
-  if (isPublish && !first.isUncertain) address(first, calls, hello);
+  if (isPublish && !first.isUncertain) address(first, calls);
   if (calls.length === 1) return { calls, method, params };
   return isPublish ? batchOf(first, calls) : { calls, method, params: { ...params, by: String(sumOf(calls)) } };
 }
@@ -100,11 +95,11 @@ function mayJoin(first: Call, call: Call): boolean {
 }
 
 /** Assigns the batch id and partitions for messages that are definitely not stored yet. A resend must reuse both. */
-function address(first: Call, calls: Call[], hello: wire.Hello): void {
+function address(first: Call, calls: Call[]): void {
   const batch = calls.length > 1 && !first.keepsId ? { id: randomHex(16), calls: new Set(calls) } : undefined;
   for (const call of calls) {
     call.batch = batch;
-    call.params.spread = call.spreads && hello.limits.batch_messages ? Math.floor(Math.random() * 2 ** 30) : undefined;
+    call.params.spread = call.spreads ? Math.floor(Math.random() * 2 ** 30) : undefined;
   }
 }
 

@@ -31,7 +31,7 @@ const key: Rule = (value, name) => {
   return value;
 };
 
-/** Validates a list of keys. An empty list is omitted, so that release 0.1.4 still accepts the ticket. */
+/** Validates a list of keys. An empty list is omitted. */
 const keys: Rule = (value, name) => {
   const list = listOf(key)(value, name) as string[];
   return list.length > 0 ? list : undefined;

@@ -14,15 +14,11 @@ export interface Frame extends Answer {
   params?: { stream: number; events?: Event[]; next?: "long" | "close" };
 }
 
-/**
- * The server's handshake response. Release 0.1.4 omits the optional fields, and supports neither batches nor heartbeats
- * with `next`.
- */
+/** The server's handshake response. */
 export interface Hello {
   user: string;
-  /** Whether the server accepts the `follows` parameter, which chains writes. Absent in release 0.1.5 and earlier. */
-  chains?: boolean;
-  limits: { request_bytes: number; open_calls: number; streams: number; batch_messages?: number };
+  /** `batch_messages` limits both the messages in a batch and the writes in a chain. */
+  limits: { request_bytes: number; open_calls: number; streams: number; batch_messages: number };
 }
 
 export interface Batch {

@@ -119,10 +119,6 @@ impl Admin {
         let request = cluster.dialer.request(ChangePolicyRequest { change, forwarded: false });
         match timeout_at(deadline, ClusterClient::new(channel).change_policy(request)).await {
             Ok(Ok(policy)) => Ok(policy.into_inner().invited),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Error::not_applied(
-                ErrorKind::Unsupported,
-                format!("node {node} runs an older version; upgrade it first"),
-            )),
             Ok(Err(status)) => Err(error_of(node, &status)),
             Err(_) => Err(Error::not_applied(ErrorKind::Timeout, format!("node {node} did not answer in time"))
                 .with_outcome(Outcome::Unknown)),

@@ -10,7 +10,7 @@ use kv_core::{command::RejectedWrite, counter::IncrementError, error::Error as C
 use super::types::{Entry, Revision};
 
 /// The start of the message with which a node rejects an operation that its version doesn't have.
-pub(crate) const UNKNOWN_OPERATION: &str = "an unknown operation";
+const UNKNOWN_OPERATION: &str = "an unknown operation";
 
 /// The result of a client call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -171,7 +171,6 @@ impl Error {
     /// * The key is absent. [`Error::current`] is then `None` too.
     /// * The write was retried, and the shard no longer has the entry cached.
     /// * The write was [fenced](crate::Change::fence).
-    /// * The cluster runs a version that doesn't include the entry in conflict errors.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -322,7 +321,7 @@ impl From<CoreError> for Error {
             kv_core::error::Outcome::Unknown => Outcome::Unknown,
         };
 
-        // Release 0.1.0 has no error kind for unsupported operations, so match on its message.
+        // The protocol has no error kind for an unknown operation, and fixes the start of its message instead.
         if kind == ErrorKind::Invalid && error.message().starts_with(UNKNOWN_OPERATION) {
             let message = "a node runs an older version, which can't do this; upgrade all nodes first";
             return Self::not_applied(ErrorKind::Unsupported, message).with_outcome(outcome);

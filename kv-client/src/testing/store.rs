@@ -152,7 +152,7 @@ impl Store {
     }
 
     /// Returns one page of a scan. Server-side counting is not implemented, so a request for a count also returns plain
-    /// entries. The client then counts them itself, as it does with nodes that run an older version.
+    /// entries. The client then counts them itself.
     pub(super) fn page(&self, request: &PageRequest) -> Page {
         let scan = &request.scan;
         let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };

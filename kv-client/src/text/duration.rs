@@ -20,32 +20,14 @@ const UNITS: [Unit; 8] = [
     (&["w", "wk", "wks", "week", "weeks"], 604_800 * SECOND),
 ];
 
-/// Months and years of average length, which only [`loose_duration`] accepts.
-const CALENDAR_UNITS: [Unit; 2] =
-    [(&["M", "month", "months"], 2_630_016 * SECOND), (&["y", "yr", "yrs", "year", "years"], 31_557_600 * SECOND)];
-
 /// Parses a duration such as `30s`, `250ms`, `1h30m`, `1.5h` or `7d`. A bare number such as `90` means seconds.
 ///
 /// # Errors
 /// Returns a human-readable message if `text` is not a valid duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    parse(text, &[])
-}
-
-/// Parses a duration like [`duration`], but also accepts months (`1M`), years, and spaces within a number. These forms
-/// are usually typos, so use this only for options that accepted them in earlier releases.
-///
-/// # Errors
-/// Returns a human-readable message if `text` is not a valid duration.
-pub fn loose_duration(text: &str) -> Result<Duration, String> {
-    let mut joined = String::new();
-    for word in text.split_whitespace() {
-        if !joined.ends_with(is_of_number) {
-            joined.push(' ');
-        }
-        joined.push_str(word);
-    }
-    parse(&joined, &CALENDAR_UNITS)
+    let nanos = nanos(text.trim()).map_err(|reason| format!("{reason}; write a time as in 30s, 250ms, 1.5h or 1h30m"))?;
+    let seconds = u64::try_from(nanos / SECOND).map_err(|_| "the time is too long".to_owned())?;
+    Ok(Duration::new(seconds, (nanos % SECOND) as u32))
 }
 
 /// Parses a time to live (TTL).
@@ -63,18 +45,11 @@ pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn parse(text: &str, more_units: &[Unit]) -> Result<Duration, String> {
-    let nanos = nanos(text.trim(), more_units)
-        .map_err(|reason| format!("{reason}; write a time as in 30s, 250ms, 1.5h or 1h30m"))?;
-    let seconds = u64::try_from(nanos / SECOND).map_err(|_| "the time is too long".to_owned())?;
-    Ok(Duration::new(seconds, (nanos % SECOND) as u32))
-}
-
 fn is_of_number(character: char) -> bool {
     character.is_ascii_digit() || character == '.'
 }
 
-fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
+fn nanos(text: &str) -> Result<u128, String> {
     if text.is_empty() {
         return Err("the time is empty".to_owned());
     }
@@ -97,7 +72,7 @@ fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
             ("", _) => return Err(format!("{unit:?} has no number before it")),
             (_, "") if number == text => SECOND,
             (_, "") => return Err(format!("{number} has no unit")),
-            _ => unit_nanos(unit, more_units)?,
+            _ => unit_nanos(unit)?,
         };
         sum = sum.saturating_add(times(number, unit).ok_or_else(|| format!("{number} is not a number"))?);
         rest = tail;
@@ -112,9 +87,9 @@ fn split(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     (head, tail.trim_start())
 }
 
-fn unit_nanos(unit: &str, more_units: &[Unit]) -> Result<u128, String> {
+fn unit_nanos(unit: &str) -> Result<u128, String> {
     let find =
-        |unit: &str| UNITS.iter().chain(more_units).find(|(names, _)| names.contains(&unit)).map(|(_, nanos)| *nanos);
+        |unit: &str| UNITS.iter().find(|(names, _)| names.contains(&unit)).map(|(_, nanos)| *nanos);
     find(unit).ok_or_else(|| match find(&unit.to_lowercase()) {
         Some(_) => format!("{unit:?} is not a unit: units are in lower case, and m stands for minutes"),
         None => format!("{unit:?} is not a unit: the units are ms, s, m, h, d and w"),
@@ -156,24 +131,6 @@ mod tests {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text:?}");
         }
         assert_eq!(duration("0.0000000000000000000000000000000000000000001s"), Ok(Duration::from_nanos(1)));
-    }
-
-    #[cfg(feature = "cli")]
-    #[test]
-    fn loose_times_are_read_as_the_released_versions_read_them_with_humantime() {
-        let units = "nanos nsec ns usec us µs millis msec ms seconds second secs sec s minutes minute min mins m hours hour \
-                     hr hrs h days day d weeks week wk wks w months month M years year yr yrs y";
-        let mut compared = 0;
-        for unit in units.split(' ') {
-            for number in ["0", "7", " 1 000 ", "1.5", "1 . 2 5", "2h 3", "2h3"] {
-                let text = format!("{number}{unit}");
-                if let Ok(released) = humantime::parse_duration(&text) {
-                    assert_eq!(loose_duration(&text), Ok(released), "{text:?}");
-                    compared += 1;
-                }
-            }
-        }
-        assert!(compared > 250, "{compared}");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 
 pub use self::{
     date::date,
-    duration::{duration, loose_duration, millis, ttl},
+    duration::{duration, millis, ttl},
     number::{number, number_within, positive, whole_millis, whole_minutes},
     size::{NotSize, exact_size, size, size_as},
 };

@@ -111,9 +111,6 @@ impl Level {
     pub const TOPIC_TIMERS: Self = Self(4);
     /// The first feature level at which key expiry is suspended while a backup is being restored.
     pub const RESTORES_WITHOUT_EXPIRY: Self = Self(4);
-    /// The first feature level at which followers start an election as soon as their leader is lost, without waiting
-    /// for the election timeout. This behaviour depends on the level of a node's build, not on the cluster's level.
-    pub const QUICK_ELECTIONS: Self = Self(4);
     /// The first feature level at which nodes measure each other's latency, and a slow node transfers its leaderships
     /// away.
     pub const SLOW_NODES: Self = Self(4);

@@ -27,11 +27,6 @@ impl Node {
     /// Handles the loss of a peer by starting elections for the shards that it led, and retrying the transaction steps
     /// that were waiting for it.
     fn handle_peer_loss(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
-        // When the simulator emulates older builds, they must wait for their timeouts like the real ones do.
-        if self.environment.settings.level < Level::QUICK_ELECTIONS {
-            return;
-        }
-
         let was_leader = self.follows(peer);
         self.environment.health.record_failure(peer, was_leader, &self.environment.settings);
         self.environment.health.mark_lost(peer, cause);

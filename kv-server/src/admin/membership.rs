@@ -212,12 +212,6 @@ pub(crate) async fn change(
     execute(shared, operation, wait).await.map(|_| ())
 }
 
-/// Returns whether this node supports membership operations. This is only false if the node is emulating an older
-/// release.
-pub(crate) fn is_supported(shared: &Shared) -> bool {
-    shared.identity.level >= Level::MEMBERS
-}
-
 async fn execute(
     shared: &Arc<Shared>,
     operation: AdminOperation,

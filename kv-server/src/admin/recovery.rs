@@ -7,8 +7,6 @@
 //!
 //! If copies of data directories are restored without running a recovery, watches can miss changes:
 //!
-//! - A gRPC watch without `generations` detects the restore only if it reconnects before the shard reaches the watch's
-//!   revision again.
 //! - A copy of a running node may contain a final write that the cluster later replaced. A watch that saw the
 //!   replacement may miss that write.
 

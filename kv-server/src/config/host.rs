@@ -154,7 +154,7 @@ mod tests {
         let small = second(Config { sets_watch_history: true, memory_bytes: Some(512 << 20), ..host.clone() });
         assert_eq!(small.memory_budget().settings.watch_history_bytes, 64 << 20);
 
-        let chosen = second(Config { compression: false, sets_disk_reserve: true, ..host });
+        let chosen = second(Config { compression: false, merge_room: Some(false), ..host });
         assert!(!chosen.compression);
         assert!(!chosen.reserves_compaction_headroom());
     }

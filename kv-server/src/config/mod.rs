@@ -117,9 +117,6 @@ pub struct Config {
     /// `settings.disk_reserve_bytes`. Puts can't use the reserved space. If `None`, this is enabled unless
     /// `settings.disk_reserve_bytes` is below its default.
     pub merge_room: Option<bool>,
-    /// Whether to reserve no disk space for compactions when `merge_room` is `None`. Prefer setting `merge_room`
-    /// directly.
-    pub sets_disk_reserve: bool,
     /// Whether `settings.watch_history_bytes` was set explicitly, and so must be used as is. Without this flag, a value
     /// equal to the default is scaled down to fit a small memory budget.
     pub sets_watch_history: bool,
@@ -186,7 +183,6 @@ impl Config {
             weight: 1,
             sets_weight: false,
             merge_room: None,
-            sets_disk_reserve: false,
             sets_watch_history: false,
             compression: true,
             insecure: false,
@@ -262,7 +258,7 @@ impl Config {
     /// lowered `disk_reserve_bytes`, since they evidently want to use more of a small disk.
     pub(crate) fn reserves_compaction_headroom(&self) -> bool {
         let is_lowered = self.settings.disk_reserve_bytes < Settings::default().disk_reserve_bytes;
-        self.merge_room.unwrap_or(!is_lowered && !self.sets_disk_reserve)
+        self.merge_room.unwrap_or(!is_lowered)
     }
 
     /// Computes the node's memory limits from this configuration.

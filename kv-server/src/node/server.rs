@@ -389,7 +389,6 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
     if config.peer_address.as_ref().is_some_and(|own| config.peers.contains(own)) {
         directory.forget_unanswered_join();
     }
-    check_level(config, &directory)?;
 
     let stored = directory.identity().and_then(|identity| identity.record.as_ref()).map(|record| record.cluster_id());
     let path = shown_path(directory.path());
@@ -413,16 +412,6 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
         resolve_peers(config, stored.is_none());
     }
     Ok(directory)
-}
-
-/// Fails if this node emulates an old build without membership changes, and the data directory belongs to a node that
-/// joined an existing cluster. The real old build would reject that directory too.
-fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure> {
-    if config.settings.level < Level::MEMBERS && directory.joiner().is_some() {
-        let message = format!("{} has data format {DATA_FORMAT}", shown_path(directory.path()));
-        return Err(DirectoryError::UnknownFormat(message).into());
-    }
-    Ok(())
 }
 
 fn open_log(

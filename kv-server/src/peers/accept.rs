@@ -112,9 +112,6 @@ impl PeerService {
         self: Arc<Self>,
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinResponse>, Status> {
-        if !membership::is_supported(&self.shared) {
-            return Err(unknown_call());
-        }
         policy::read_invitations(&self.shared, request.get_ref()).await.map_err(|error| error_to_status(&error))?;
         access::check(&self.shared, &Origin::of(request.extensions()), Attempt::Join(request.get_ref()))?;
 
@@ -151,7 +148,7 @@ impl PeerService {
 pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     let state = Arc::clone(connection.state());
     let origin = Origin::from(Arc::clone(&state));
-    if !supports_frames(&shared) || access::check(&shared, &origin, Attempt::Call(Port::Peers, EXCHANGE)).is_err() {
+    if access::check(&shared, &origin, Attempt::Call(Port::Peers, EXCHANGE)).is_err() {
         return;
     }
     let first_message = timeout(HANDSHAKE_TIMEOUT, async {
@@ -173,11 +170,6 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
         shared.metrics.peer_framed();
         read(&shared, peer, Inbound::Frames(Box::new(receiving))).await;
     }
-}
-
-/// Returns whether this node supports the framed peer protocol, which it doesn't when emulating an older build.
-fn supports_frames(shared: &Shared) -> bool {
-    shared.identity.level >= Level::MEMBERS
 }
 
 /// Validates a peer's handshake and returns the response to send, along with the peer if it was accepted.
@@ -208,7 +200,7 @@ async fn handshake_response(
                 run: start.run,
                 earlier: starts::earlier_to_wire(earlier),
                 level: level_to_wire(shared.peering.advertised_level()),
-                takes_frames: supports_frames(shared),
+                takes_frames: true,
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
             (Content::Welcome(welcome), Some(peer))
@@ -216,9 +208,7 @@ async fn handshake_response(
         Err(mut refusal) => {
             // A newly joined node compares this version with the map version that admitted it. If this one is lower, it
             // treats the rejection as temporary.
-            if shared.identity.level >= Level::MEMBERS {
-                refusal.map_version = shared.view.map_version().0;
-            }
+            refusal.map_version = shared.view.map_version().0;
             // Rejections without a reason code, such as for a deliberately cut link, are not logged.
             if refusal.reason() != v1::RefusalReason::Unspecified {
                 shared.metrics.peer_refused(refusal.reason().as_str_name());

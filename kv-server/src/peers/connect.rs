@@ -5,7 +5,6 @@
 //! the gRPC connection is kept.
 //!
 //! The framed protocol uses the same TLS and the same checks as gRPC, and saves about 10% of the CPU time of a put.
-//! Connections to release 0.1.0 always use gRPC.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -58,7 +57,6 @@ pub(super) struct LaneTask {
 /// An outbound connection whose handshake succeeded, with what the peer reported about itself.
 struct EstablishedLink {
     link: Link,
-    takes_frames: bool,
     /// The start number and random run id that identify the peer's current run. `None` unless both nodes already belong
     /// to the same cluster.
     start: Option<Start>,
@@ -239,10 +237,10 @@ impl LaneTask {
         Ok(established)
     }
 
-    /// Tries to replace a gRPC connection with a framed connection. Returns the gRPC connection if that is unsupported
-    /// or fails.
+    /// Tries to replace a gRPC connection with a framed connection. Returns the gRPC connection if that fails, or if
+    /// the nodes don't belong to the same cluster yet.
     async fn switch_to_frames(&self, address: &str, by_grpc: EstablishedLink) -> EstablishedLink {
-        if !by_grpc.takes_frames || by_grpc.start.is_none() || self.shared.identity.level < Level::MEMBERS {
+        if by_grpc.start.is_none() {
             return by_grpc;
         }
 
@@ -299,7 +297,7 @@ impl LaneTask {
             Some(Content::Welcome(welcome)) if welcome.node == self.to.0 => {
                 let start = self.check_start(&welcome).await?;
                 let level = level_from_wire(welcome.level);
-                Ok(EstablishedLink { link, takes_frames: welcome.takes_frames, start, level })
+                Ok(EstablishedLink { link, start, level })
             }
             Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
             Some(Content::Refusal(refusal)) => Err(self.refusals.on_refused(&self.shared, self.to, refusal)),

@@ -31,9 +31,6 @@ const INBOUND_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// Periodically probes for the new addresses of unreachable peers. Runs for the lifetime of the node.
 pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
-    if shared.identity.level < Level::MEMBERS {
-        return;
-    }
     shared.identity.until_bootstrapped().await;
     let mut backoff = BACKOFF_MIN;
     loop {

@@ -153,10 +153,10 @@ async fn a_node_that_is_killed_again_and_again_is_found() {
 /// Starts a single node that has too little disk space to compact its only shard. The shard has 2 MB of checkpoint
 /// files, but only 1 MB is free beyond the default disk reserve. The node's `limits` file is removed, to simulate an
 /// upgrade from an older release that reserved no space for compactions.
-async fn node_without_compaction_headroom(sets_disk_reserve: bool) -> (TestCluster, Client) {
+async fn node_without_compaction_headroom(is_turned_off: bool) -> (TestCluster, Client) {
     let mut cluster = start_cluster(1, 1, |config| {
         config.settings.checkpoint_ticks = 4;
-        config.sets_disk_reserve = sets_disk_reserve;
+        config.merge_room = is_turned_off.then_some(false);
     })
     .await;
     let client = cluster.client().await.unwrap();

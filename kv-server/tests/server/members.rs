@@ -108,8 +108,6 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     write_all(&client, 0..10).await;
     let refused = admin(&cluster, 1).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
     assert!(refused.message().contains("nodes 3 are unresponsive, or run an older version"), "{refused}");
-    let unknown = admin(&cluster, 3).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
-    assert_eq!(unknown.code(), Code::Unimplemented, "{unknown}");
     // The joining node waits, and reports which node it is waiting for.
     let (reason, mut reasons) = tokio::sync::mpsc::unbounded_channel();
     tokio::select! {

@@ -1,6 +1,6 @@
 //! Determines whether a cluster is still about to raise its feature level or reassign its preferred leaders.
 
-use kv_core::{cluster_settings::Setting, level::Level};
+use kv_core::level::Level;
 
 use super::layout::{Layout, Node};
 
@@ -14,33 +14,25 @@ impl Layout {
         self.level < Level::NEWEST.0
             && !self.is_level_held
             && self.broken_links.is_empty()
-            && self.can_all_nodes_place_leaders()
             && self.nodes.iter().all(is_upgraded)
     }
 
     /// Returns whether the cluster may still reassign the shards' preferred leaders automatically.
     ///
     /// If the cluster's feature level is too low for this, returns whether it can reach the required level. It can't
-    /// while the upgrade is on hold, a node is outdated or unresponsive, or a network link is broken.
+    /// while the upgrade is on hold, a node is unresponsive, or a network link is broken.
     #[must_use]
     pub fn is_placing_leaders(&self) -> bool {
+        let has_all_reports = self.nodes.iter().all(|node| node.report.is_ok());
         if self.level < Level::LEADER_PLACEMENT.0 {
-            return !self.is_level_held && self.broken_links.is_empty() && self.can_all_nodes_place_leaders();
+            return !self.is_level_held && self.broken_links.is_empty() && has_all_reports;
         }
 
         match &self.outlook {
             Some(outlook) => outlook.is_reordering,
             // The meta shard's leader was queried just before the level rose, or before it became leader.
-            None => self.can_all_nodes_place_leaders(),
+            None => has_all_reports,
         }
-    }
-
-    /// Returns whether all nodes responded and run a build that supports automatic leader placement. Support is
-    /// inferred from whether a node reports the `leaders` setting, because nodes don't report their build's feature
-    /// level.
-    fn can_all_nodes_place_leaders(&self) -> bool {
-        let setting = self.settings.iter().find(|setting| setting.name == Setting::Leaders.name());
-        setting.is_some_and(|setting| setting.in_force.values().map(Vec::len).sum::<usize>() == self.nodes.len())
     }
 }
 
@@ -104,7 +96,6 @@ mod tests {
         let unreached = vec![v1::UnreachedPeer { node: 2, address: "host-2:1".into(), reason: "refused".into() }];
         for (obstacle, first) in [
             ("a hold", Some(v1::StatusResponse { holds_level: true, ..status() })),
-            ("an older build", Some(v1::StatusResponse { settings: Vec::new(), ..status() })),
             ("a broken link", Some(v1::StatusResponse { unreached, ..status() })),
             ("a silent node", None),
         ] {

@@ -263,13 +263,10 @@ impl Admin {
 }
 
 /// Converts the gRPC status of a failed user management call to an error.
-///
-/// An `Unimplemented` status is taken to mean that the node runs a release without TLS and users. Only use this
-/// function for RPCs that such a release does not have.
 pub(super) fn error_of(node: NodeId, status: &Status) -> Error {
     match status.code() {
         Code::Unimplemented => {
-            Error::not_applied(ErrorKind::Unsupported, format!("node {node} runs a version without TLS and users"))
+            Error::not_applied(ErrorKind::Unsupported, format!("node {node} runs an older version; upgrade it first"))
         }
         _ if convert::is_denial(status) => Error::not_applied(ErrorKind::Denied, status.message().to_owned()),
         _ => convert::status(status).into(),

@@ -108,7 +108,7 @@ impl Count {
     /// Returns the next request to send, or `None` if there is none right now.
     pub fn next_request(&mut self) -> Option<PageRequest> {
         let Partition { range, arc } = self.unsent.pop_front()?;
-        // An older node ignores `totals` and returns entries, so the request must include their values.
+        // The client's in-memory store ignores `totals` and returns entries, so the request must include their values.
         Some(PageRequest {
             scan: Scan { range, reverse: false, keys_only: false },
             arc,
@@ -119,8 +119,8 @@ impl Count {
         })
     }
 
-    /// Processes `page`, the response to `request`. The page normally contains per-group totals, but a node running an
-    /// older release returns the entries themselves.
+    /// Processes `page`, the response to `request`. The page normally contains per-group totals, but the client's
+    /// in-memory store returns the entries themselves.
     ///
     /// # Errors
     /// Returns `Internal` if the page is not a valid response to the request, and `Invalid` if there are too many
@@ -139,7 +139,6 @@ impl Count {
         // After a split, the page only covers part of the arc. Request the rest from the key where this page started.
         self.unsent.extend(request.arc.behind(covered).map(|arc| Partition { range, arc }));
 
-        // An older node returns entries instead of totals, so add them up here.
         let mut tally = Tally::new(&self.grouping);
         entries.iter().for_each(|found| tally.count(found.key.as_bytes(), found.entry.value.as_bytes()));
         for (prefix, totals) in groups.into_iter().chain(tally.finish()) {

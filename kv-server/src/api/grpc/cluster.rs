@@ -160,9 +160,6 @@ impl ClusterService {
         self: Arc<Self>,
         request: Request<v1::ChangePolicyRequest>,
     ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
-        if self.shared.identity.level < Level::POLICY {
-            return Err(unknown_call());
-        }
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let what = policy::check(&self.shared, &request).await.and_then(|()| policy::describe(&self.shared, &request));
@@ -194,9 +191,6 @@ impl ClusterService {
         what: Option<&str>,
         is_forwarded: bool,
     ) -> Result<(), Status> {
-        if !membership::is_supported(&self.shared) {
-            return Err(unknown_call());
-        }
         let (metadata, extensions, operation) = request.into_parts();
         let change = membership::change(&self.shared, operation, timeout_of(&metadata));
         self.change_with_audit(&Caller::of(&extensions), what, is_forwarded, change).await

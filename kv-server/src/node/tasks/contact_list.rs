@@ -37,7 +37,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The map is fetched by sending a join request, which the cluster answers with its latest map if the sender is already
 /// a member. `own` is the template for that request.
 pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, own: v1::JoinRequest) {
-    if shared.identity.level < Level::MEMBERS || contacts.is_empty() {
+    if contacts.is_empty() {
         return;
     }
 

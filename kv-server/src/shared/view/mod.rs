@@ -156,9 +156,6 @@ impl ClusterView {
     /// node. The event loop doesn't wait for these writes, and rapid changes are coalesced. The initial map (version 0)
     /// is not stored, because it can be derived from the bootstrap record.
     pub(crate) async fn persist_changes(&self, identity: &NodeIdentity, stop: &StopSignal) {
-        if identity.level < Level::MEMBERS {
-            return;
-        }
         identity.until_bootstrapped().await;
         let cluster = identity.cluster_id();
         let mut maps = self.subscribe();

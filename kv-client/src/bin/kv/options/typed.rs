@@ -1,9 +1,9 @@
 //! Lenient parsers for ids, durations and sizes. For example, `2`, `n2` and `node 2` name the same node, and `90`,
 //! `90s` and `1m30s` are the same duration.
 
-use std::{ffi::OsString, ops::RangeInclusive, time::Duration};
+use std::{ffi::OsString, ops::RangeInclusive};
 
-pub(crate) use kv_client::text::{loose_duration as duration, size};
+pub(crate) use kv_client::text::{duration, size};
 use kv_client::{NodeId, ShardId, text::exact_size};
 
 /// Prefixes accepted before a node id on the command line, as in `node2` or `n2`. They are ordered longest first.
@@ -81,14 +81,6 @@ fn number(text: &str, kinds: &[&str]) -> Result<u64, String> {
     digits.parse().map_err(|_| "this number is too large".to_owned())
 }
 
-/// Parses a duration to wait. Rejects the unit `M`, which means months but is probably a typo for minutes.
-pub(crate) fn waiting_time(text: &str) -> Result<Duration, String> {
-    if text.contains('M') {
-        return Err("M stands for months; write m for minutes, as in 10m".to_owned());
-    }
-    duration(text)
-}
-
 /// Returns a parser for byte sizes that rejects values outside `bounds`.
 pub(crate) fn size_within(bounds: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
     move |text| {
@@ -139,11 +131,11 @@ mod tests {
 
     #[test]
     fn times_are_read_with_and_without_units() {
-        let seconds = |text: &str| waiting_time(text).map(|time| time.as_secs());
+        let seconds = |text: &str| duration(text).map(|time| time.as_secs());
         for (text, expected) in [("90", 90), ("90s", 90), ("10m", 600), ("1h30m", 5_400), ("1h 30m", 5_400), ("0", 0)] {
             assert_eq!(seconds(text), Ok(expected), "{text}");
         }
-        assert!(seconds("10M").unwrap_err().contains("months"));
+        assert!(seconds("10M").unwrap_err().contains("m stands for minutes"));
         for wrong in ["", "m", "ten minutes", "1.5.h", "99999999999999999999999"] {
             assert!(seconds(wrong).is_err(), "{wrong}");
         }

@@ -99,7 +99,7 @@ fn oversized(layout: &Layout) -> Option<String> {
 fn list(layout: &Layout, output: &Output) -> Result<(), Exit> {
     if layout.settings.is_empty() {
         return Err(Exit::Failure(
-            "no node reports its settings; that needs version 0.1.2. See `kv status`".to_owned(),
+            "no node reports its settings; see `kv status`".to_owned(),
         ));
     }
     if output.format != Format::Json {

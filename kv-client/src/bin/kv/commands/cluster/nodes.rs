@@ -63,7 +63,7 @@ pub(crate) enum NodeCommand {
         #[arg(env = "KV_PEER", value_parser = NodeSelector::parse)]
         node: NodeSelector,
         /// Wait up to this long, such as 2m, until the node can stop
-        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
         wait: Option<Duration>,
     },
     /// Move all replicas and leaders off a node; the node remains a cluster member
@@ -72,7 +72,7 @@ pub(crate) enum NodeCommand {
         #[arg(value_parser = typed::node)]
         node: NodeId,
         /// Wait up to this long, such as 10m, until the node holds no replicas
-        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
         wait: Option<Duration>,
         /// Cancel the drain, so that the node accepts replicas again
         #[arg(long)]
@@ -90,7 +90,7 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         cancel: bool,
         /// Wait up to this long, such as 1h30m, until the nodes are removed
-        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
         wait: Option<Duration>,
     },
 }

@@ -37,7 +37,7 @@ pub(crate) enum ShardCommand {
         #[arg(long, value_name = "NODE", value_parser = typed::node)]
         to: NodeId,
         /// Wait up to this long, such as 10m, until the replica has moved
-        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
         wait: Option<Duration>,
     },
     /// Split a shard in two, without interrupting reads and writes
@@ -53,7 +53,7 @@ pub(crate) enum ShardCommand {
         #[arg(long, conflicts_with = "again")]
         once: bool,
         /// Wait up to this long, such as 10m, until the split is complete
-        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
         wait: Option<Duration>,
     },
     /// Transfer a shard's leadership to another node that holds a replica
@@ -65,7 +65,7 @@ pub(crate) enum ShardCommand {
         #[arg(long, value_name = "NODE", value_parser = typed::node)]
         to: NodeId,
         /// Wait up to this long, such as 30s, until the node is the leader
-        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
         wait: Option<Duration>,
     },
 }

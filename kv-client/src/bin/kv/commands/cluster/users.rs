@@ -56,7 +56,7 @@ pub(crate) enum UserCommand {
         /// The name of the user whose token to replace
         name: String,
         /// How long the current token remains valid; 0 invalidates it immediately
-        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = typed::waiting_time)]
+        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = typed::duration)]
         overlap: Duration,
     },
     /// Set a user's rate and connection limits, which apply per node; 0 removes a limit
