@@ -44,10 +44,7 @@ mod tests;
 mod users;
 
 #[doc(hidden)] // Used by kv-server.
-pub use self::status::{
-    broken_links::{NOT_HEARD_OF, STILL_JOINING},
-    report::query_failure,
-};
+pub use self::status::{report::query_failure};
 pub use self::{
     handle::Admin,
     members::{

@@ -416,15 +416,15 @@ impl Transaction {
 }
 
 pub(crate) fn encode(key: &[u8], value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|error| json_error(Some(key), "can't be written as JSON", &error))
+    serde_json::to_vec(value).map_err(|error| json_error(Some(key), "can't be written as JSON", error))
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(key: Option<&[u8]>, value: &[u8]) -> Result<T> {
     serde_json::from_slice(value)
-        .map_err(|error| json_error(key, &format!("is not valid JSON for {}", type_name::<T>()), &error))
+        .map_err(|error| json_error(key, &format!("is not valid JSON for {}", type_name::<T>()), error))
 }
 
-fn json_error(key: Option<&[u8]>, problem: &str, error: &serde_json::Error) -> Error {
+fn json_error(key: Option<&[u8]>, problem: &str, error: serde_json::Error) -> Error {
     let cause: String = error.to_string().chars().take(CAUSE_CHARS_MAX).collect();
-    invalid_value(key, &format!("{problem}: {}", shown(cause.as_bytes())))
+    invalid_value(key, &format!("{problem}: {}", shown(cause.as_bytes()))).with_source(error)
 }

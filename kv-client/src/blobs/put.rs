@@ -11,7 +11,7 @@ use futures_util::{
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{Blob, Bucket, CONCURRENT_PIECES_MAX, OnProgress, PIECE_BYTES, invalid, upload::Upload};
-use crate::model::{error::Result, types::Revision, value::IntoValue};
+use crate::model::{error::{Error, Result}, types::Revision, value::IntoValue};
 
 impl Bucket {
     /// Writes a blob. Readers see the old blob until the new one is complete. If several writers race, the last to
@@ -33,9 +33,7 @@ impl Bucket {
         name: impl AsRef<str>,
         chunks: impl Stream<Item = std::result::Result<Chunk, E>> + Send + 'a,
     ) -> PutBlob<'a> {
-        let chunks = chunks.map(|chunk| {
-            chunk.map(Into::into).map_err(|error| invalid(format!("the blob's source can't be read: {error}")))
-        });
+        let chunks = chunks.map(|chunk| chunk.map(Into::into).map_err(|error| unreadable(&error)));
         self.put_chunks(name.as_ref(), chunks.boxed())
     }
 
@@ -46,14 +44,19 @@ impl Bucket {
     pub fn put_reader<'a>(&self, name: impl AsRef<str>, reader: impl AsyncRead + Send + 'a) -> PutBlob<'a> {
         let chunks = stream::try_unfold(Box::pin(reader), |mut reader| async move {
             let mut chunk = BytesMut::with_capacity(PIECE_BYTES);
-            reader.read_buf(&mut chunk).await.map(|bytes| (bytes > 0).then_some((chunk, reader)))
+            let bytes = reader.read_buf(&mut chunk).await.map_err(|error| unreadable(&error).with_source(error))?;
+            Ok((bytes > 0).then(|| (chunk.freeze(), reader)))
         });
-        self.put_stream(name, chunks)
+        self.put_chunks(name.as_ref(), chunks.boxed())
     }
 
     pub(super) fn put_chunks<'a>(&self, name: &str, chunks: BoxStream<'a, Result<Bytes>>) -> PutBlob<'a> {
         PutBlob { bucket: self.clone(), name: name.to_owned(), chunks, condition: None, on_progress: Box::new(drop) }
     }
+}
+
+fn unreadable(error: &dyn fmt::Display) -> Error {
+    invalid(format!("the blob's source can't be read: {error}"))
 }
 
 /// A request to write a blob, created by [`Bucket::put`], [`Bucket::put_stream`] or [`Bucket::put_reader`].

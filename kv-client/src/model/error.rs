@@ -3,7 +3,7 @@
 //! Check [`Error::outcome`] first. `NotApplied` means that a write was not applied and never will be. `Unknown` means
 //! that it may have been applied, or may still be applied later. [`Error::kind`] indicates how to react.
 
-use std::{borrow::Cow, fmt, time::Duration};
+use std::{borrow::Cow, fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use kv_core::{command::RejectedWrite, counter::IncrementError, error::Error as CoreError};
 
@@ -89,8 +89,10 @@ impl Outcome {
 }
 
 /// The error returned by a failed client call.
-#[derive(Clone, thiserror::Error)]
-#[error("{message}{}", .outcome.remark())]
+///
+/// If the call failed because of another error, such as an I/O error while reading a blob or a `serde_json` error while
+/// decoding a value, [`source`](std::error::Error::source) returns that error.
+#[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
@@ -103,6 +105,20 @@ pub struct Error {
     /// Boxed to keep the error small, since every call returns one by value.
     counter: Option<Box<i64>>,
     key: Option<Box<[u8]>>,
+    /// The wrapper keeps `Error` unwind safe, which is sound because the source is never modified.
+    source: Option<Arc<AssertUnwindSafe<Box<dyn std::error::Error + Send + Sync>>>>,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.message, self.outcome.remark())
+    }
+}
+
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&*self.source.as_ref()?.0)
+    }
 }
 
 impl fmt::Debug for Error {
@@ -222,6 +238,7 @@ impl Error {
             current_entry: None,
             counter: None,
             key: None,
+            source: None,
         }
     }
 
@@ -270,6 +287,10 @@ impl Error {
     pub(crate) fn with_current_entry(mut self, entry: Option<Entry>) -> Self {
         self.current_entry = entry.map(Box::new);
         self
+    }
+
+    pub(crate) fn with_source(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self { source: Some(Arc::new(AssertUnwindSafe(Box::new(source)))), ..self }
     }
 
     pub(crate) fn with_key(mut self, key: &[u8]) -> Self {

@@ -100,6 +100,23 @@ impl ErrorKind {
     }
 }
 
+/// The specific reason for an error, for the cases in which a caller must know more than the [`ErrorKind`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The client is not authorized to make the call.
+    Denied,
+    /// The client is not an administrator, according to the meta shard. This is a denial too.
+    NoAdministrator,
+    /// The connection to the remote node could not be opened.
+    Unreachable,
+    /// The user reached a rate or connection limit.
+    UserLimit,
+    /// The remote node doesn't implement the method.
+    UnknownCall,
+    /// A joining node has the address of a member.
+    AddressInUse,
+}
+
 /// Whether a failed operation may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
@@ -125,7 +142,7 @@ impl Outcome {
 pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
-    is_denial: bool,
+    cause: Option<Cause>,
     message: Cow<'static, str>,
     detail: Option<Box<ErrorDetail>>,
 }
@@ -151,12 +168,12 @@ pub struct ErrorDetail {
 impl Error {
     /// Creates an error for an operation that definitely did not take effect.
     pub fn not_applied(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, outcome: Outcome::NotApplied, is_denial: false, message: message.into(), detail: None }
+        Self { kind, outcome: Outcome::NotApplied, cause: None, message: message.into(), detail: None }
     }
 
     /// Creates an error for an operation that may or may not have taken effect.
     pub fn unknown(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, outcome: Outcome::Unknown, is_denial: false, message: message.into(), detail: None }
+        Self { kind, outcome: Outcome::Unknown, cause: None, message: message.into(), detail: None }
     }
 
     /// Creates an `Invalid` error, for a request that can never succeed unless it is corrected.
@@ -167,13 +184,25 @@ impl Error {
     /// Creates a permission-denied error. Its kind is `Invalid` rather than a dedicated kind, so that clients of every
     /// release understand it.
     pub fn denied(message: impl Into<Cow<'static, str>>) -> Self {
-        Self { is_denial: true, ..Self::invalid(message) }
+        Self::invalid(message).because(Cause::Denied)
+    }
+
+    /// Sets the error's specific cause.
+    #[must_use]
+    pub fn because(self, cause: Cause) -> Self {
+        Self { cause: Some(cause), ..self }
+    }
+
+    /// Returns whether the error has the given cause.
+    #[must_use]
+    pub fn is(&self, cause: Cause) -> bool {
+        self.cause == Some(cause)
     }
 
     /// Returns whether the request was rejected because the client is not authorized.
     #[must_use]
     pub fn is_denial(&self) -> bool {
-        self.is_denial
+        matches!(self.cause, Some(Cause::Denied | Cause::NoAdministrator))
     }
 
     /// Creates an `Overloaded` error for a full queue, with the delay after which the client should retry.

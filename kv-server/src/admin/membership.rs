@@ -18,7 +18,7 @@ use kv_client::transport::NotConnected;
 use kv_core::{
     bootstrap::{Admittance, BootstrapRecord, WEIGHT_MAX},
     command::{ClusterCommand, ClusterOutcome, JoiningNode},
-    error::{Error, ErrorKind},
+    error::{Cause, Error, ErrorKind},
     io::{Answer, Input, Operation, Request},
     level::Level,
     policy::PolicyChange,
@@ -40,7 +40,7 @@ use tonic::{Status, transport::Channel};
 
 use crate::{
     convert::{
-        UNKNOWN_CALL, audit_event_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
+        audit_event_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
         standing_from_wire, user_to_wire,
     },
     net::{dial::PingFrequency, tls::Authority},
@@ -370,12 +370,9 @@ async fn forward(
     let failed = |error: Error| {
         let named = format!("node {node} at {address}: {}", error.message());
         match error.kind() {
-            _ if error.message() == UNKNOWN_CALL => Error::invalid(format!(
+            _ if error.is(Cause::UnknownCall) => Error::invalid(format!(
                 "node {node} leads the cluster and runs an older version that can't do this; upgrade it first"
             )),
-            _ if error.message() == UserChangeError::NoAdministrator.to_string() => {
-                Error::denied(error.message().to_owned())
-            }
             // Keep the remote node's message unchanged, since it says what to do.
             ErrorKind::Invalid | ErrorKind::NotLeader => error,
             kind => Error::not_applied(kind, named).with_outcome(error.outcome()).with(|detail| {
@@ -485,5 +482,5 @@ fn no_answer() -> Error {
 }
 
 fn unreachable_error(reason: NotConnected) -> Error {
-    Error::not_applied(ErrorKind::NoQuorum, reason.to_string())
+    Error::not_applied(ErrorKind::NoQuorum, reason.to_string()).because(Cause::Unreachable)
 }

@@ -9,7 +9,7 @@
 //! A status is sent in headers, which nginx limits to 4 KiB by default. If a node exceeds that, nginx marks it as
 //! failed for all clients. Each part of a status therefore has a size limit.
 
-use kv_core::error::{Error, ErrorKind, Outcome};
+use kv_core::error::{Cause, Error, ErrorKind, Outcome};
 use kv_proto::{
     convert::{error_from_wire, error_to_wire},
     status::{self, PUSHBACK},
@@ -61,10 +61,6 @@ fn abridged(message: &str, bytes_max: usize) -> String {
     [&message[..head_end], GAP, &message[tail_start..]].concat()
 }
 
-/// The error message that [`error_from_status`] uses when the remote node does not implement the method.
-pub(crate) const UNKNOWN_CALL: &str =
-    "it does not know this call: it runs an older version of kv-server, or this is another of its ports";
-
 /// Returns the gRPC status for a method that this build does not implement.
 pub(crate) fn unknown_call() -> Status {
     refused_call(Code::Unimplemented, "this version has no such method")
@@ -85,16 +81,17 @@ pub(crate) fn refused_call(code: Code, message: &str) -> Status {
 /// transport failure.
 pub(crate) fn error_from_status(status: &Status) -> Error {
     if status.code() == Code::Unimplemented {
-        return Error::not_applied(ErrorKind::NoQuorum, UNKNOWN_CALL);
+        let message = "it does not know this call: it runs an older version of kv-server, or this is another of its ports";
+        return Error::not_applied(ErrorKind::NoQuorum, message).because(Cause::UnknownCall);
     }
-    // A denial can be resolved by a new certificate, an invitation or a newer shard map. Returning `Invalid` would make
-    // a joining node exit.
-    if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
+    let detail = status::from_details(status.details());
+    // A denial of this node, unlike that of a user, can be resolved by a new certificate, an invitation or a newer shard
+    // map. Returning `Invalid` would make a joining node exit.
+    let is_user_denied = detail.as_ref().is_some_and(|detail| detail.cause() == v1::ErrorCause::NoAdministrator);
+    if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) && !is_user_denied {
         return Error::not_applied(ErrorKind::NoQuorum, status.message().to_owned());
     }
-    let Some(detail) = status::from_details(status.details()) else {
-        return Error::unknown(ErrorKind::NoQuorum, status.message().to_owned());
-    };
+    let Some(detail) = detail else { return Error::unknown(ErrorKind::NoQuorum, status.message().to_owned()) };
     // These calls are admin operations and joins, whose callers don't need the shard map row or the revision.
     error_from_wire(v1::ErrorDetail { row: None, current: None, current_entry: None, ..detail })
 }

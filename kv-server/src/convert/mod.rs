@@ -23,7 +23,7 @@ pub(crate) use kv_proto::convert::{
 };
 
 pub(crate) use self::{
-    error::{UNKNOWN_CALL, bounded_status, error_from_status, error_to_status, refused_call, unknown_call},
+    error::{bounded_status, error_from_status, error_to_status, refused_call, unknown_call},
     heartbeats::HeartbeatRow,
     operation::{
         answer_to_result, answer_to_wire, kind_of, make_sync, method_of, operation_from_wire, position_of, read_bytes,

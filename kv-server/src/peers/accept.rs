@@ -2,7 +2,6 @@
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
-use kv_client::admin::STILL_JOINING;
 use kv_core::{
     error::{Error, ErrorKind},
     identity::{self, Admission, ClusterIncarnation, Hello, Identity, Introduction, LocalNodeState, Refusal, Start},
@@ -112,6 +111,12 @@ impl PeerService {
         self: Arc<Self>,
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinResponse>, Status> {
+        // A joining node doesn't respond with the reason why it is not ready, which quotes the responses that it received.
+        // If two such nodes sent each other their reasons, those would grow with every request.
+        if self.shared.identity.node() == NodeId(0) {
+            let message = "it has an empty data directory, and waits to join too";
+            return Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, message)));
+        }
         policy::read_invitations(&self.shared, request.get_ref()).await.map_err(|error| error_to_status(&error))?;
         access::check(&self.shared, &Origin::of(request.extensions()), Attempt::Join(request.get_ref()))?;
 
@@ -209,8 +214,8 @@ async fn handshake_response(
             // A newly joined node compares this version with the map version that admitted it. If this one is lower, it
             // treats the rejection as temporary.
             refusal.map_version = shared.view.map_version().0;
-            // Rejections without a reason code, such as for a deliberately cut link, are not logged.
-            if refusal.reason() != v1::RefusalReason::Unspecified {
+            // A deliberately cut link has no reason code. It is not logged, and neither is a pending join.
+            if !matches!(refusal.reason(), v1::RefusalReason::Unspecified | v1::RefusalReason::Joining) {
                 shared.metrics.peer_refused(refusal.reason().as_str_name());
                 let grace_micros = warning_grace_micros(shared, hello, refusal.reason());
                 shared.peering.contacts.record_refused_caller(hello.node, &refusal.message, grace_micros, clock::now());
@@ -269,7 +274,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
 
     if shared.identity.node() == NodeId(0) {
         // Other nodes may learn of this node before it receives the response to its join request.
-        return Err(refusal(v1::RefusalReason::Unspecified, STILL_JOINING.to_owned()));
+        return Err(refusal(v1::RefusalReason::Joining, "the node is still joining the cluster".to_owned()));
     }
 
     let own = shared.identity.cluster();
@@ -292,17 +297,16 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     // Check the peer's permission before storing its start, so that an unauthorized peer can't cause disk writes.
     access::check(shared, origin, Attempt::Handshake(node))
         .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
-    let to_refusal = |refused: Refusal| refusal(reason(&refused), refused.to_string());
 
     // A stale copy of a member's directory is missing votes that the member cast. Check the peer's start before reading
     // any of its messages.
     let introduction = starts::introduction(hello.start, hello.run, &hello.earlier);
     if admission == Admission::Member {
-        shared.peering.starts.check_peer(node, &introduction, &shared.view, &shared.stop).await.map_err(to_refusal)?;
+        shared.peering.starts.check_peer(node, &introduction, &shared.view, &shared.stop).await.map_err(refusal_to_wire)?;
     }
 
     let level = level_from_wire(hello.level);
-    identity::check_level(node, level, shared.peering.level_needed()).map_err(to_refusal)?;
+    identity::check_level(node, level, shared.peering.level_needed()).map_err(refusal_to_wire)?;
     let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map(Incarnation).unwrap_or_default();
     Ok(AcceptedPeer {
         node,
@@ -336,11 +340,11 @@ pub(crate) fn check_handshake(
     let listed = if hello.listed { identity::check_listed(local_state, &handshake_message) } else { Ok(()) };
     listed
         .and_then(|()| identity::check_handshake(local_state, NodeId(hello.to), &handshake_message))
-        .map_err(|refused| refusal(reason(&refused), refused.to_string()))
+        .map_err(refusal_to_wire)
 }
 
-fn reason(refused: &Refusal) -> v1::RefusalReason {
-    match refused {
+fn refusal_to_wire(refused: Refusal) -> v1::PeerRefusal {
+    let reason = match refused {
         Refusal::Protocol { .. } | Refusal::Unfounded | Refusal::OtherLife { .. } | Refusal::OlderBuild { .. } => {
             v1::RefusalReason::Protocol
         }
@@ -353,11 +357,16 @@ fn reason(refused: &Refusal) -> v1::RefusalReason {
         Refusal::Wiped { .. } => v1::RefusalReason::Wiped,
         Refusal::OlderCopy { .. } => v1::RefusalReason::OlderCopy,
         Refusal::StillRuns { .. } => v1::RefusalReason::StillRuns,
+    };
+    v1::PeerRefusal {
+        is_removed: matches!(refused, Refusal::Removed { .. }),
+        level_needed: if let Refusal::OlderBuild { needed, .. } = refused { needed.0 } else { 0 },
+        ..refusal(reason, refused.to_string())
     }
 }
 
 fn refusal(reason: v1::RefusalReason, message: String) -> v1::PeerRefusal {
-    v1::PeerRefusal { reason: reason.into(), message, map_version: 0 }
+    v1::PeerRefusal { reason: reason.into(), message, ..Default::default() }
 }
 
 /// Returns whether a stream failed because the peer sent invalid data, as opposed to a connection failure.

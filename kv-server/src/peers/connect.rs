@@ -15,15 +15,15 @@ use kv_core::{
     io::Input,
     level::Level,
     message::Lane,
+    shard_map::Standing,
     types::NodeId,
 };
 use kv_proto::v1::{self, envelope::Content};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    frames::KEEPALIVE_TIMED_OUT,
-    handshake::{LARGE_PACKETS_LOST, handshake, padded_hello},
-    link::{HandshakeResult, Link},
+    handshake::{handshake, padded_hello},
+    link::{HandshakeResult, Link, LinkError},
     liveness::PeerLiveness,
     queue::LaneQueue,
     refusals::{self, HandshakeRefusals},
@@ -67,18 +67,18 @@ struct EstablishedLink {
 /// The reason a peer connection closed or could not be opened.
 enum DisconnectReason {
     /// The peer was unreachable or did not complete the handshake.
-    ConnectFailed(String),
+    ConnectFailed(LinkError),
     /// The peer or the network closed the connection. Messages may have been lost.
-    Lost(String),
+    Lost(LinkError),
     /// The local node closed the connection. Messages may have been lost.
-    Closed(String),
+    Closed(LinkError),
 }
 
 /// The reason why the previous connection to a peer was lost, and the id of the peer's process at the time. If the next
 /// connection reaches the same process, the peer didn't restart, so the loss is attributed to the network.
 struct ConnectionLoss {
     run: u64,
-    reason: String,
+    reason: LinkError,
 }
 
 impl LaneTask {
@@ -105,7 +105,7 @@ impl LaneTask {
             let address = addresses.get(address_index % addresses.len().max(1)).map_or("", String::as_str);
             if !self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
                 contact.mark_lost();
-                self.record_connect_failure(address, &addresses, "the link is cut by request".to_owned());
+                self.record_connect_failure(address, &addresses, "the link is cut by request".into());
                 self.shared.peering.links.until(self.shared.identity.node(), self.to, true).await;
             }
 
@@ -154,16 +154,22 @@ impl LaneTask {
 
     /// Records why the peer is unreachable at `address`. A node has several connections to each peer, but only failures
     /// of the main connection are recorded, because they determine whether the peer counts as reachable.
-    fn record_connect_failure(&self, address: &str, addresses: &[String], reason: String) {
+    fn record_connect_failure(&self, address: &str, addresses: &[String], reason: LinkError) {
+        // A rejection because of a join is not an outage. The peer is reachable, and a later attempt will succeed.
+        let is_new = |node| self.shared.view.map().is_some_and(|map| map.map().members.standing(node) == Standing::Filling);
+        if matches!(reason, LinkError::Joining(node, _) if is_new(node)) {
+            return;
+        }
+
         if self.lane == Lane::Main {
-            let missed = UnreachablePeer { node: self.to, address: address.to_owned(), reason };
+            let missed = UnreachablePeer { node: self.to, address: address.to_owned(), reason: reason.to_string() };
             self.shared.peering.contacts.record_connect_failure(
                 &missed,
                 addresses,
                 self.shared.view.may_be_offline(self.to),
                 clock::now(),
             );
-        } else if reason == LARGE_PACKETS_LOST {
+        } else if matches!(reason, LinkError::LargePacketsLost) {
             // A leader that stepped down no longer sends large messages, so the main connection wouldn't detect the
             // problem without a new handshake.
             self.shared.peering.contacts.reconnect_signal(self.to).notify_waiters();
@@ -217,9 +223,9 @@ impl LaneTask {
         broken
     }
 
-    async fn open_by_grpc(&self, address: &str) -> Result<EstablishedLink, String> {
+    async fn open_by_grpc(&self, address: &str) -> Result<EstablishedLink, LinkError> {
         if address.is_empty() {
-            return Err("no address is known".to_owned());
+            return Err("no address is known".into());
         }
         transport::resolve(address).await.map_err(|reason| reason.to_string())?;
 
@@ -252,7 +258,7 @@ impl LaneTask {
             self.check_handshake_response(Link::open_frames(&self.shared.dialer, address, pings, hello).await).await
         };
 
-        match timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        match timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err("no answer in time".into())) {
             Ok(framed) => {
                 if let Link::Frames(sending) = &framed.link {
                     self.shared.peering.contacts.record_handshake_time(self.to, sending.handshake_time);
@@ -263,7 +269,7 @@ impl LaneTask {
                 if self.lane == Lane::Main {
                     tracing::info!(
                         peer = %self.to,
-                        reason,
+                        %reason,
                         "can't connect to the peer with the framed protocol; staying on gRPC"
                     );
                 }
@@ -272,8 +278,8 @@ impl LaneTask {
         }
     }
 
-    fn count_broken_connection(&self, reason: &str) {
-        let (cause, text) = if reason == KEEPALIVE_TIMED_OUT {
+    fn count_broken_connection(&self, reason: &LinkError) {
+        let (cause, text) = if matches!(reason, LinkError::Unresponsive) {
             (Cause::ConnectionSilent, format!("a connection to node {} became unresponsive", self.to))
         } else {
             (
@@ -285,13 +291,13 @@ impl LaneTask {
     }
 
     /// Returns the error message for a peer whose feature level is too low for this cluster.
-    fn too_old_reason(&self, level: Level) -> String {
+    fn too_old_reason(&self, level: Level) -> LinkError {
         let refusal = check_level(self.to, level, self.shared.peering.level_needed()).err();
-        refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string())
+        refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string()).into()
     }
 
     /// Validates the peer's handshake response, and returns the established connection or the reason for the failure.
-    async fn check_handshake_response(&self, handshake_result: HandshakeResult) -> Result<EstablishedLink, String> {
+    async fn check_handshake_response(&self, handshake_result: HandshakeResult) -> Result<EstablishedLink, LinkError> {
         let (link, first) = handshake_result?;
         match first {
             Some(Content::Welcome(welcome)) if welcome.node == self.to.0 => {
@@ -299,9 +305,9 @@ impl LaneTask {
                 let level = level_from_wire(welcome.level);
                 Ok(EstablishedLink { link, start, level })
             }
-            Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
+            Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node).into()),
             Some(Content::Refusal(refusal)) => Err(self.refusals.on_refused(&self.shared, self.to, refusal)),
-            _ => Err("the peer sent no handshake".to_owned()),
+            _ => Err("the peer sent no handshake".into()),
         }
     }
 
@@ -354,13 +360,13 @@ impl LaneTask {
         let recheck = self.shared.peering.contacts.reconnect_signal(self.to);
         let reason = tokio::select! {
             reason = link.send(envelopes) => return DisconnectReason::Lost(reason),
-            () = recheck.notified(), if self.lane == Lane::Main => return DisconnectReason::Lost(LARGE_PACKETS_LOST.to_owned()),
-            () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
-            () = is_over => "the peer restarted".to_owned(),
+            () = recheck.notified(), if self.lane == Lane::Main => return DisconnectReason::Lost(LinkError::LargePacketsLost),
+            () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".into(),
+            () = is_over => "the peer restarted".into(),
             () = self.shared.peering.until_too_old(level) => self.too_old_reason(level),
             // A handshake without a cluster id is only valid during bootstrap.
             () = self.shared.identity.until_bootstrapped(), if !is_bootstrapped => {
-                "the cluster is bootstrapped".to_owned()
+                "the cluster is bootstrapped".into()
             }
         };
         DisconnectReason::Closed(reason)

@@ -10,7 +10,7 @@ use kv_core::{message::Lane, types::NodeId};
 use kv_proto::{PROTOCOL, v1};
 use tokio::time::{sleep, timeout};
 
-use super::link::{HandshakeResult, Link};
+use super::link::{HandshakeResult, Link, LinkError};
 use crate::{
     convert::{id_to_wire, level_to_wire},
     net::dial::PingFrequency,
@@ -27,11 +27,8 @@ const SMALL_HANDSHAKE_DELAY: Duration = Duration::from_secs(1);
 /// reporting an MTU problem. A peer that was merely busy responds to both at about the same time.
 const PADDED_HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 
-/// The error message for a peer that responds to unpadded handshakes but not to padded ones.
-pub(super) const LARGE_PACKETS_LOST: &str = "small packets arrive, but large ones are lost; check the MTU of the path";
-
 /// Opens a gRPC connection to a peer and performs the handshake, which is padded to test that large packets get
-/// through. Fails with `LARGE_PACKETS_LOST` if only an unpadded handshake gets a response. The caller must apply a
+/// through. Fails with `LargePacketsLost` if only an unpadded handshake gets a response. The caller must apply a
 /// timeout.
 pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> HandshakeResult {
     let pings = if lane == Lane::Main { PingFrequency::Frequent } else { PingFrequency::Rare };
@@ -48,7 +45,7 @@ pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: 
     }
     match timeout(PADDED_HANDSHAKE_GRACE, long).await {
         Ok(Ok(greeted)) => Ok(greeted),
-        _ => Err(LARGE_PACKETS_LOST.to_owned()),
+        _ => Err(LinkError::LargePacketsLost),
     }
 }
 

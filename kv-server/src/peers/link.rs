@@ -1,6 +1,7 @@
 //! The sending side of a peer connection, over either a gRPC call or [`frames`](super::frames).
 
 use futures_util::{Stream, StreamExt};
+use kv_core::types::NodeId;
 use kv_proto::{
     limits::PEER_MESSAGE_BYTES_MAX,
     v1::{self, envelope::Content, peer_client::PeerClient},
@@ -26,7 +27,27 @@ pub(super) enum Link {
 }
 
 /// The result of a handshake: the connection and the peer's first message, or an error message.
-pub(super) type HandshakeResult = Result<(Link, Option<Content>), String>;
+pub(super) type HandshakeResult = Result<(Link, Option<Content>), LinkError>;
+
+/// Why a connection to a peer broke or could not be opened.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum LinkError {
+    #[error("small packets arrive, but large ones are lost; check the MTU of the path")]
+    LargePacketsLost,
+    #[error("the peer is unresponsive")]
+    Unresponsive,
+    /// The given node, which is one of the two ends, has just joined, and either it or the other end doesn't know yet.
+    #[error("{1}")]
+    Joining(NodeId, String),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl<T: Into<String>> From<T> for LinkError {
+    fn from(reason: T) -> Self {
+        Self::Other(reason.into())
+    }
+}
 
 impl Link {
     /// Opens a connection with the `Exchange` gRPC call, which every version supports, and performs the handshake.
@@ -63,7 +84,7 @@ impl Link {
     }
 
     /// Sends envelopes until `outgoing` is exhausted or the connection closes, and returns the reason it stopped.
-    pub(super) async fn send(self, mut outgoing: impl Stream<Item = v1::Envelope> + Unpin) -> String {
+    pub(super) async fn send(self, mut outgoing: impl Stream<Item = v1::Envelope> + Unpin) -> LinkError {
         let heard = match self {
             Self::Frames(sending) => sending.send(outgoing).await,
             Self::Grpc { envelopes, mut inbound } => {
@@ -82,8 +103,8 @@ impl Link {
             }
         };
         match heard {
-            Ok(Some(_)) => "the peer sent a message on a connection that is receive-only for it".to_owned(),
-            Ok(None) => "the connection was closed".to_owned(),
+            Ok(Some(_)) => "the peer sent a message on a connection that is receive-only for it".into(),
+            Ok(None) => "the connection was closed".into(),
             Err(status) => reason(status),
         }
     }
@@ -93,10 +114,11 @@ fn hello_envelope(hello: v1::PeerHello) -> v1::Envelope {
     v1::Envelope { content: Some(Content::Hello(hello)) }
 }
 
-fn reason(status: Status) -> String {
+fn reason(status: Status) -> LinkError {
     match status.code() {
         // Every version serves this call on its peer port.
-        Code::Unimplemented => "this is not a node's peer port; is it the client or HTTP port?".to_owned(),
-        _ => status.message().to_owned(),
+        Code::Unimplemented => "this is not a node's peer port; is it the client or HTTP port?".into(),
+        Code::DeadlineExceeded => LinkError::Unresponsive,
+        _ => status.message().into(),
     }
 }

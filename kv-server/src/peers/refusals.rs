@@ -2,14 +2,15 @@
 
 use std::sync::Mutex;
 
-use kv_client::admin::NOT_HEARD_OF;
 use kv_core::{
+    level::Level,
     bootstrap::{BootstrapMessage, BootstrapRefusal},
     identity::{self, Refusal, RefusalKind},
     types::{ClusterId, Incarnation, MapVersion, NodeId},
 };
 use kv_proto::v1;
 
+use super::link::LinkError;
 use crate::{
     convert::FromPeer,
     shared::{Shared, inbox::Event},
@@ -30,15 +31,11 @@ pub(super) struct HandshakeRefusals {
 impl HandshakeRefusals {
     /// Handles a peer's rejection of this node's handshake, and returns the reason to report for the failed connection.
     /// Some rejections cause this node to stop.
-    pub(super) fn on_refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
+    pub(super) fn on_refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> LinkError {
         // The peer's advice to upgrade this node would be wrong here: the next handshake advertises the build's real
         // level.
-        if shared.peering.hold.release_if_level_rose(
-            shared.identity.node(),
-            shared.peering.level_needed(),
-            &refusal.message,
-        ) {
-            return "the cluster's level has risen".to_owned();
+        if shared.peering.hold.release_if_level_rose(shared.peering.level_needed(), Level(refusal.level_needed)) {
+            return "the cluster's level has risen".into();
         }
 
         let kind = match refusal.reason() {
@@ -48,7 +45,8 @@ impl HandshakeRefusals {
             v1::RefusalReason::WrongCluster => RefusalKind::OtherCluster,
             v1::RefusalReason::WrongNode | v1::RefusalReason::Protocol => RefusalKind::Passing,
             // The peer gave no reason code, or one that this version doesn't know. Treat the peer as unreachable.
-            v1::RefusalReason::Unspecified => return refusal.message,
+            v1::RefusalReason::Unspecified => return refusal.message.into(),
+            v1::RefusalReason::Joining => return LinkError::Joining(by, refusal.message),
         };
 
         // A peer with an older map doesn't know yet that this node joined, so its rejection must not stop the node.
@@ -56,7 +54,7 @@ impl HandshakeRefusals {
         let reported_kind = kind;
         let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
         if kind != reported_kind {
-            return NOT_HEARD_OF.to_owned();
+            return LinkError::Joining(shared.identity.node(), "it has not heard of this node yet".to_owned());
         }
 
         let mut tracker = lock(&self.received);
@@ -69,10 +67,7 @@ impl HandshakeRefusals {
                 let is_bootstrapped = shared.identity.cluster().is_some();
                 let trouble = if is_bootstrapped { Trouble::DataDirectory } else { Trouble::Configuration };
                 let failure = Failure::new(trouble, expelled.message);
-                // The protocol has no separate reason code for a removed node, so match on the message text. This also
-                // works with older builds.
-                if is_bootstrapped && refusal.message == (Refusal::Removed { node: shared.identity.node() }).to_string()
-                {
+                if is_bootstrapped && refusal.is_removed {
                     shared.stop.retire(failure);
                 } else {
                     shared.stop.fail_with(failure);
@@ -81,13 +76,13 @@ impl HandshakeRefusals {
             // After a restart, a peer needs a few seconds to detect that the previous process is gone, unless it saw
             // the connection close.
             None if kind == RefusalKind::StillRuns => {
-                return "it is waiting for this node's previous process to stop responding".to_owned();
+                return "it is waiting for this node's previous process to stop responding".into();
             }
             // The address may now belong to another member. Treat the peer as unreachable.
             None if refusal.reason() == v1::RefusalReason::WrongNode => {}
             None => shared.peering.contacts.log_refusal_by_peer(by, &refusal.message),
         }
-        refusal.message
+        refusal.message.into()
     }
 
     /// Records that peer `by` accepted this node's handshake.

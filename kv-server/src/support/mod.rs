@@ -9,4 +9,5 @@ pub(crate) mod log_rate_limit;
 pub(crate) mod open_files;
 pub(crate) mod partitions;
 pub(crate) mod slow_steps;
+pub(crate) mod rate_bucket;
 pub(crate) mod stop;

@@ -1,7 +1,7 @@
 //! Wire conversions for errors. See [`status`](crate::status) for the gRPC status that wraps the error of a unary call.
 
 use kv_core::{
-    error::{Error, ErrorKind, Outcome},
+    error::{Cause, Error, ErrorKind, Outcome},
     types::{NodeId, Revision},
 };
 
@@ -10,6 +10,10 @@ use super::{
     values::{entry_from_wire, entry_to_wire},
 };
 use crate::v1;
+
+/// The causes that are sent between nodes.
+const CAUSES: [(Cause, v1::ErrorCause); 2] =
+    [(Cause::NoAdministrator, v1::ErrorCause::NoAdministrator), (Cause::AddressInUse, v1::ErrorCause::AddressInUse)];
 
 /// Encodes an error, including its outcome and any routing, retry or conflict details.
 pub fn error_to_wire(error: &Error) -> v1::ErrorDetail {
@@ -27,6 +31,7 @@ pub fn error_to_wire(error: &Error) -> v1::ErrorDetail {
         current: error.current().map(|revision| revision.0),
         current_entry: error.current_entry().cloned().map(entry_to_wire),
         counter: error.counter(),
+        cause: CAUSES.iter().find(|(cause, _)| error.is(*cause)).map_or(0, |(_, wire)| (*wire).into()),
     }
 }
 
@@ -35,10 +40,12 @@ pub fn error_to_wire(error: &Error) -> v1::ErrorDetail {
 pub fn error_from_wire(detail: v1::ErrorDetail) -> Error {
     let kind = ErrorKind::ALL.into_iter().find(|kind| kind_to_wire(*kind) == detail.kind());
     let kind = kind.unwrap_or(ErrorKind::Internal);
+    let cause = CAUSES.iter().find(|(_, wire)| *wire == detail.cause());
     let error = match detail.outcome() {
         v1::Outcome::NotApplied => Error::not_applied(kind, detail.message),
         v1::Outcome::Unknown | v1::Outcome::Unspecified => Error::unknown(kind, detail.message),
     };
+    let error = cause.into_iter().fold(error, |error, (cause, _)| error.because(*cause));
     error.with(|own| {
         own.row = detail.row.map(row_from_wire);
         own.leader = (detail.leader != 0).then_some(NodeId(detail.leader));

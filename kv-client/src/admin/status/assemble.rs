@@ -53,7 +53,7 @@ impl Layout {
                 is_address_taken: matches!(result, Some(Err(NotConnected::AddressTaken))),
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
                 is_heard: has_leader_contact(node.node, groups.values()),
-                is_unreachable: is_unreachable(node.node, map, &answers),
+                is_unreachable: is_unreachable(node.node, &answers),
                 is_slow: answer
                     .and_then(|answer| answer.status.vitals.as_ref())
                     .is_some_and(|vitals| vitals.slow_reason != i32::from(v1::SlowReason::Unspecified)),
@@ -101,7 +101,7 @@ impl Layout {
             founded_shards: newest_bootstrapped.map(|status| status.founded_shards),
             settings: Setting::all(&answers),
             tolerance: Tolerance::default(),
-            broken_links: BrokenLink::all(map, &answers),
+            broken_links: BrokenLink::all(&answers),
             awaits_acceptance: map.members.awaits_acceptance,
             outlook: leader.and_then(|leader| leader.status.outlook.as_ref()).map(Outlook::new),
             map_version: map.version,

@@ -151,7 +151,7 @@ impl Store {
             // Another backup may have run while the lock wasn't held.
             let cluster = ClusterId(manifest.cluster.0);
             let latest = self.predecessor(cluster, lock).await?;
-            latest.check_successor(cluster, manifest.revision_max())?;
+            self.check_successor(&latest, cluster, manifest.revision_max())?;
             rank = latest.rank;
         }
 

@@ -121,6 +121,8 @@ struct StoreBackend {
     with_checksums: OnceLock<Arc<dyn ObjectStore>>,
     /// Whether a request failed because the store was full.
     was_full: AtomicBool,
+    /// Whether a backup was rejected because its nodes were left out of a recovery.
+    is_source_abandoned: AtomicBool,
     /// Whether a read's response showed that the bucket is versioned, and so retains deleted objects.
     is_versioned: AtomicBool,
 }
@@ -133,6 +135,7 @@ impl StoreBackend {
             cloud: None,
             with_checksums: OnceLock::new(),
             was_full: AtomicBool::new(false),
+            is_source_abandoned: AtomicBool::new(false),
             is_versioned: AtomicBool::new(false),
         }
     }

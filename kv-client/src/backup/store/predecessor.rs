@@ -4,7 +4,7 @@
 //! backups would count as the newest, and cause the recovered cluster's backups to be pruned. They can only be
 //! recognized by their revisions, which didn't get the recovery's revision bump.
 
-use std::time::SystemTime;
+use std::{sync::atomic::Ordering, time::SystemTime};
 
 use kv_core::{leap::LEAP_MIN, types::ClusterId};
 
@@ -53,19 +53,26 @@ impl Store {
         }
         Ok(found)
     }
-}
 
-impl Predecessor {
+    /// Returns whether a backup failed because its nodes were left out of a recovery. That is permanent, so a retry
+    /// can't help.
+    #[doc(hidden)] // Only for `kv`.
+    #[must_use]
+    pub fn is_source_abandoned(&self) -> bool {
+        self.backend.is_source_abandoned.load(Ordering::Relaxed)
+    }
+
     /// Checks that a new backup of `cluster`, whose highest revision is `revision_max`, can follow the previous backup.
     ///
     /// Fails if `revision_max` is far below the previous backup's revision. Recovering a cluster makes its revisions
     /// jump ahead, so this means that the nodes being backed up were left out of a recovery.
-    pub(crate) fn check_successor(&self, cluster: ClusterId, revision_max: u64) -> Result<()> {
-        let Some(last) = self.backup.as_ref().filter(|last| last.cluster == cluster) else { return Ok(()) };
+    pub(crate) fn check_successor(&self, previous: &Predecessor, cluster: ClusterId, revision_max: u64) -> Result<()> {
+        let Some(last) = previous.backup.as_ref().filter(|last| last.cluster == cluster) else { return Ok(()) };
         let reached = last.manifest.revision_max();
         if reached.saturating_sub(revision_max) < LEAP_MIN / 2 {
             return Ok(());
         }
+        self.backend.is_source_abandoned.store(true, Ordering::Relaxed);
         Err(Error::Invalid(format!(
             "these nodes are at revision {revision_max}, but backup {} of their cluster is at {reached}, so the cluster \
              seems to have been recovered without them. If so, stop them and their backups. If these nodes are the ones \

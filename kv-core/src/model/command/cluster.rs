@@ -6,6 +6,7 @@
 use std::fmt;
 
 use crate::model::{
+    error::{Cause, Error},
     codec::{CodecError, Reader, put_bytes, put_u8, put_u128, put_varint},
     level::Level,
     policy::PolicyChange,
@@ -206,12 +207,14 @@ pub enum NoChangeReason {
     Users(UserChangeError),
 }
 
-impl NoChangeReason {
-    /// Returns whether `words` is the error message for [`Self::AddressInUse`]. Callers have to match on the text,
-    /// because the wire format only carries the message, not the variant.
-    #[must_use]
-    pub fn is_address_in_use(words: &str) -> bool {
-        words.contains("this is the address of node")
+impl From<NoChangeReason> for Error {
+    fn from(reason: NoChangeReason) -> Self {
+        let error = Self::invalid(reason.to_string());
+        match reason {
+            NoChangeReason::Users(UserChangeError::NoAdministrator) => error.because(Cause::NoAdministrator),
+            NoChangeReason::AddressInUse(_) => error.because(Cause::AddressInUse),
+            _ => error,
+        }
     }
 }
 
@@ -236,7 +239,6 @@ impl fmt::Display for NoChangeReason {
                 "this data directory belongs to node {node}, which was removed from the cluster; start with an empty \
                  one"
             ),
-            // `is_address_in_use` matches on the first words of this message.
             Self::AddressInUse(node) => write!(
                 f,
                 "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \

@@ -47,7 +47,7 @@ impl AddressClaims {
         let ClusterCommand::Join(newcomer) = command else { return Ok(()) };
         let mut claimed = self.0.iter().filter(|(_, (by, _))| *by == newcomer.incarnation).map(|(member, _)| *member);
         let dead = claimed.find(|member| view.members().standing(*member) == Standing::Dead);
-        dead.map_or(Ok(()), |member| Err(Error::invalid(NoChangeReason::AddressInUse(member).to_string())))
+        dead.map_or(Ok(()), |member| Err(NoChangeReason::AddressInUse(member).into()))
     }
 
     /// Records that a joining node wants to take over an existing member's address, and proposes removing that member

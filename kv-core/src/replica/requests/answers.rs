@@ -497,10 +497,7 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         | CommandOutcome::Recovered
         | CommandOutcome::Divided => Ok(Answer::Durable),
 
-        CommandOutcome::Cluster(ClusterOutcome::NotChanged(NoChangeReason::Users(
-            reason @ UserChangeError::NoAdministrator,
-        ))) => Err(Error::denied(reason.to_string())),
-        CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(Error::invalid(reason.to_string())),
+        CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(reason.into()),
         CommandOutcome::Cluster(outcome) => Ok(Answer::ClusterChanged(outcome)),
 
         // This attempt had no effect, but it is unknown whether an earlier attempt of the same write did.

@@ -20,6 +20,7 @@ use crate::model::{
 mod attempt;
 mod relay;
 mod remedy;
+mod resends;
 mod restore;
 mod routes;
 mod throttle;

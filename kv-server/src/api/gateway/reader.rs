@@ -91,8 +91,8 @@ impl RangeReader {
 }
 
 async fn wait_for_byte_quota(security: &Security, user: UserId) {
-    while let Some(Err(millis)) = security.users.rate_limiter(user).map(|meter| meter.check_byte_debt()) {
-        Box::pin(sleep(Duration::from_millis(millis))).await;
+    while let Some(wait) = security.users.rate_limiter(user).and_then(|limiter| limiter.byte_debt()) {
+        Box::pin(sleep(wait)).await;
     }
 }
 

@@ -6,62 +6,29 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, Weak},
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
 };
 
-use kv_core::{error::Error, users::Limits};
-use tokio::time::Instant;
+use kv_core::{error::{Cause, Error}, users::Limits};
 
-use crate::{net::admission::ConnectionState, support::locks::lock};
+use crate::{net::admission::ConnectionState, support::{locks::lock, rate_bucket::RateBucket}};
 
-/// Scale factor for token bucket balances, which are stored in billionths of a token. That way, each nanosecond
-/// refills a whole number of units at any rate.
-const BILLION: i128 = 1_000_000_000;
-/// Maximum retry delay suggested to a rate-limited client, in milliseconds. It is capped because the limit may be
-/// lifted in the meantime.
-const WAIT_MILLIS_MAX: i128 = 1_000;
+/// A user can use this much time's worth of each rate in one go.
+const BURST: Duration = Duration::from_secs(1);
+/// Maximum retry delay suggested to a rate-limited client. It is capped because the limit may be lifted in the meantime.
+const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// A token bucket that holds `limit` tokens and refills from empty in one second.
-struct TokenBucket {
-    limit: i128,
-    /// The bucket's balance in billionths of a token, and the time of its last refill. The balance is negative if the
-    /// user was charged more than was available.
-    balance: Mutex<(i128, Instant)>,
-}
-
-impl TokenBucket {
-    fn new(limit: u32) -> Option<Self> {
-        let limit = i128::from(limit);
-        (limit > 0).then(|| Self { limit, balance: Mutex::new((limit * BILLION, Instant::now())) })
-    }
-
-    fn refill(&self) -> MutexGuard<'_, (i128, Instant)> {
-        let mut left = lock(&self.balance);
-        let now = Instant::now();
-        let filled = left.0 + (now - left.1).as_nanos() as i128 * self.limit;
-        *left = (filled.min(self.limit * BILLION), now);
-        left
-    }
-
-    /// Takes `wanted` tokens, or fails with the number of milliseconds to wait for them. A request for more than the
-    /// bucket's capacity succeeds once the bucket is full, and leaves a negative balance.
-    fn take(&self, wanted: usize) -> Result<(), u64> {
-        let mut left = self.refill();
-        let wanted = wanted as i128;
-        let deficit = wanted.min(self.limit) * BILLION - left.0;
-        if deficit > 0 {
-            return Err((deficit / self.limit / 1_000_000 + 1).min(WAIT_MILLIS_MAX) as u64);
-        }
-        left.0 -= wanted * BILLION;
-        Ok(())
-    }
+fn at_limit(limit: &str, wait: Duration) -> Error {
+    let message = format!("the user is at its limit of {limit}");
+    Error::overloaded(message, wait.min(WAIT_MAX).as_millis() as u64).because(Cause::UserLimit)
 }
 
 /// Enforces one user's limits on operations per second, bytes per second and connections.
 pub(crate) struct UserRateLimiter {
     pub(crate) limits: Limits,
-    operations: Option<TokenBucket>,
-    bytes: Option<TokenBucket>,
+    operations: Option<RateBucket>,
+    bytes: Option<RateBucket>,
     /// The user's open connections, keyed by their memory address. The weak pointers prevent an address from being
     /// reused.
     connections: Mutex<BTreeMap<usize, Weak<ConnectionState>>>,
@@ -69,7 +36,7 @@ pub(crate) struct UserRateLimiter {
 
 impl UserRateLimiter {
     pub(crate) fn new(limits: Limits) -> Self {
-        let [operations, bytes] = [limits.operations, limits.bytes].map(TokenBucket::new);
+        let [operations, bytes] = [limits.operations, limits.bytes].map(|limit| (limit > 0).then(|| RateBucket::new(limit as usize, BURST)));
         Self { limits, operations, bytes, connections: Mutex::default() }
     }
 
@@ -77,24 +44,23 @@ impl UserRateLimiter {
     /// rate limit.
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
         if let Some(rate) = &self.operations {
-            rate.take(1).map_err(|ms| Error::overloaded("the user is at its limit of operations per second", ms))?;
+            rate.take(1).map_err(|wait| at_limit("operations per second", wait))?;
         }
         if let Some(rate) = &self.bytes {
-            rate.take(bytes).map_err(|ms| Error::overloaded("the user is at its limit of bytes per second", ms))?;
+            rate.take(bytes).map_err(|wait| at_limit("bytes per second", wait))?;
         }
         Ok(())
     }
 
-    /// Checks that the user has not overdrawn their bytes-per-second limit. If they have, fails with the number of
-    /// milliseconds to wait.
-    pub(crate) fn check_byte_debt(&self) -> Result<(), u64> {
-        self.bytes.as_ref().map_or(Ok(()), |rate| rate.take(0))
+    /// Returns how long to wait if the user has overdrawn their bytes-per-second limit.
+    pub(crate) fn byte_debt(&self) -> Option<Duration> {
+        Some(self.bytes.as_ref()?.delay()?.min(WAIT_MAX))
     }
 
     /// Charges the size of a response to the user's byte rate, even if the balance becomes negative.
     pub(crate) fn charge_bytes(&self, bytes: usize) {
         if let Some(rate) = self.bytes.as_ref().filter(|_| bytes > 0) {
-            rate.refill().0 -= bytes as i128 * BILLION;
+            rate.spend(bytes);
         }
     }
 
@@ -102,7 +68,7 @@ impl UserRateLimiter {
     /// the one operation that was already charged when the request was admitted.
     pub(crate) fn charge_snapshot_open(&self, shards: usize) {
         if let Some(rate) = &self.operations {
-            rate.refill().0 -= shards.saturating_sub(1) as i128 * BILLION;
+            rate.spend(shards.saturating_sub(1));
         }
     }
 
@@ -116,7 +82,7 @@ impl UserRateLimiter {
         }
         open.retain(|_, other| other.strong_count() > 0);
         if open.len() >= self.limits.connections as usize {
-            return Err(Error::overloaded("the user is at its limit of connections to this node", 1_000));
+            return Err(at_limit("connections to this node", WAIT_MAX));
         }
         open.insert(key, Arc::downgrade(connection));
         Ok(())

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use kv_core::{
     bootstrap::{Admittance, JoinerFile},
     command::NoChangeReason,
-    error::{Error, ErrorKind},
+    error::{Cause, Error, ErrorKind},
     identity::ClusterIncarnation,
     level::Level,
     shard_map::NodeDescription,
@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     admin::membership,
     config::Config,
-    convert::{UNKNOWN_CALL, id_to_wire},
+    convert::id_to_wire,
     disk::DataDirectory,
     node::entry::known_cluster::Membership,
     shared::{Shared, inbox::Event},
@@ -47,9 +47,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// log.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The start of the message that a joining node gives as its reason for not being ready. It also rejects all requests
-/// with that message.
-const WAITING: &str = "waiting to join the cluster";
 
 /// Drives this node's side of joining an existing cluster, and persists its state in the node's data directory.
 pub(crate) struct JoinDriver {
@@ -130,6 +127,7 @@ impl JoinDriver {
 async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::JoinRequest) {
     let mut reasons: BTreeMap<&String, String> = BTreeMap::new();
     let mut waiting = String::new();
+    let mut was_unreachable = false;
     let has_peer_list = shared.identity.has_peer_list;
     let taken_for_member = &shared.peering.taken_for_member;
 
@@ -155,6 +153,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
             |told| ClusterIncarnation { number: told.life, run: told.life_run },
         );
         let is_refused = first.is_some() && answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::Invalid);
+        was_unreachable |= answer.as_ref().is_err_and(|error| error.is(Cause::Unreachable));
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
 
         match answer.and_then(|response| membership::parse_join_response(response, shared.identity.incarnation())) {
@@ -168,7 +167,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
                 Ok(false) => drop(reasons.insert(address, "it responded, but this node's disk is full".to_owned())),
                 Err(failure) => return shared.stop.fail_with(failure),
             },
-            Err(error) if has_peer_list && NoChangeReason::is_address_in_use(error.message()) => {
+            Err(error) if has_peer_list && error.is(Cause::AddressInUse) => {
                 let reason = "a member has this address; the cluster replaces it once it is silent, its peers reach this \
                               node instead, each of its shards has a majority without it, and `repair-paused` is off. Check \
                               --peer and `kv status`";
@@ -180,16 +179,16 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
                 let sentence = format!("the cluster rejected this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
             }
-            Err(error) if error.message() == UNKNOWN_CALL => {
+            Err(error) if error.is(Cause::UnknownCall) => {
                 let advice = "--peers and --join need the peer address, which `kv node list` shows under PEERS";
-                reasons.insert(address, format!("{UNKNOWN_CALL} ({advice})"));
+                reasons.insert(address, format!("{} ({advice})", error.message()));
             }
-            Err(error) => drop(reasons.insert(address, without_quoted_reasons(error.message()))),
+            Err(error) => drop(reasons.insert(address, error.message().to_owned())),
         }
 
         let list: Vec<_> = reasons.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
-        let mut sentence = format!("{WAITING}; {}", list.join("; "));
-        if sentence.contains("Connection refused") {
+        let mut sentence = format!("waiting to join the cluster; {}", list.join("; "));
+        if was_unreachable {
             sentence = shared.view.addresses.with_likely_cause(sentence);
         }
         if sentence != waiting {
@@ -198,16 +197,6 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
             waiting = sentence;
         }
         sleep(if is_refused { REFUSED_RETRY_DELAY } else { RETRY_DELAY }).await;
-    }
-}
-
-/// Shortens the error message from a node that rejected a join request because it is waiting to join too. That message
-/// quotes the errors that the other node received, including this node's own message. If the quotes were not removed,
-/// both messages would grow with every request. Any prefix added by a member that forwarded the request is kept.
-fn without_quoted_reasons(refusal: &str) -> String {
-    match refusal.split_once(WAITING) {
-        Some((before, _)) => format!("{before}it has an empty data directory, and waits to join too"),
-        None => refusal.to_owned(),
     }
 }
 

@@ -31,8 +31,6 @@ use crate::net::{
 
 /// The first bytes of a framed peer connection. The first byte alone distinguishes it from HTTP and TLS.
 pub(crate) const PREFACE: &[u8] = b"kv frames 1\n";
-/// The error message for a connection that is closed because its keepalive timed out.
-pub(super) const KEEPALIVE_TIMED_OUT: &str = "the peer is unresponsive";
 
 const LENGTH_BYTES: usize = 4;
 /// Number of bytes reserved when the read buffer is nearly full. Decoded messages share the buffer they arrived in and
@@ -123,7 +121,7 @@ impl FrameReader {
                 _ = self.ticker.tick() => self.idle_ticks += 1,
             }
         }
-        Err(Status::unavailable(KEEPALIVE_TIMED_OUT))
+        Err(Status::deadline_exceeded("the peer is unresponsive"))
     }
 
     /// Reads the next envelope, or returns `None` at end of stream.

@@ -2,7 +2,7 @@
 //! cluster only rises to the lowest level among its members, so a single such node holds back the whole cluster,
 //! regardless of which build is the leader.
 
-use kv_core::{identity::check_level, level::Level, types::NodeId};
+use kv_core::level::Level;
 use tokio_util::sync::CancellationToken;
 
 /// Tracks whether this node is still holding back the cluster's feature level because of `--hold-level`.
@@ -37,11 +37,10 @@ impl LevelHold {
     /// Stops applying `--hold-level` if the cluster's feature level rose while this node was offline. A node that kept
     /// advertising the old level could never reconnect.
     ///
-    /// `words` is the message with which a peer rejected this node's handshake, and is the only evidence of such a
-    /// rise. Returns whether the message shows that the level rose.
-    pub(crate) fn release_if_level_rose(&self, own: NodeId, present: Level, words: &str) -> bool {
-        let refusal = |needed| check_level(own, present, Level(needed)).err();
-        let has_risen = (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words);
+    /// `needed` is the level that a peer asked for when it rejected this node's handshake. Returns whether the level
+    /// rose to one that this build supports.
+    pub(crate) fn release_if_level_rose(&self, present: Level, needed: Level) -> bool {
+        let has_risen = present < needed && needed <= self.build;
         if has_risen && self.holds() {
             tracing::warn!("the cluster's level was raised while this node was away, so --hold-level has no effect");
             self.release();
@@ -61,12 +60,10 @@ mod tests {
     #[test]
     fn a_node_that_missed_the_level_raise_releases_its_hold() {
         let hold = LevelHold::new(Level::NEWEST, true);
-        let own = NodeId(2);
         let present = Level::MEMBERS;
-        let refusal = |theirs, needed| check_level(own, theirs, needed).unwrap_err().to_string();
-        hold.release_if_level_rose(own, present, &refusal(Level::FIRST, present));
+        hold.release_if_level_rose(present, present);
         assert_eq!(hold.advertised_level(present), present);
-        hold.release_if_level_rose(own, present, &refusal(present, Level::NEWEST));
+        hold.release_if_level_rose(present, Level::NEWEST);
         assert_eq!(hold.advertised_level(present), Level::NEWEST);
     }
 }

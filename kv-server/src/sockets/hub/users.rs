@@ -1,17 +1,15 @@
 //! Per-user limits, shared by all of a user's sockets on this server.
 
-use std::{cell::Cell, rc::Rc, time::Duration};
-
-use tokio::time::Instant;
+use std::{rc::Rc, time::Duration};
 
 use super::{
     Hub,
     account::{Account, Charge},
 };
-use crate::sockets::protocol::failure::{Failure, Result};
+use crate::{sockets::protocol::failure::{Failure, Result}, support::rate_bucket::RateBucket};
 
 /// The burst allowance of a rate limiter: this much time's worth of its rate can be used in one go.
-const BURST: Duration = Duration::from_secs(2);
+pub(crate) const BURST: Duration = Duration::from_secs(2);
 /// Ratio of a WebSocket user's two bandwidth limits: the user may read this many times as many bytes per second as the
 /// user may send. Topic messages that the server reads once for several sockets don't count towards the read limit.
 const READ_FACTOR: usize = 16;
@@ -20,38 +18,12 @@ const READ_FACTOR: usize = 16;
 /// such streams.
 const UNSHARED_STREAMS_MAX: usize = 128;
 
-/// A leaky bucket rate limiter.
-pub(crate) struct RateLimiter {
-    per_sec: usize,
-    empty_at: Cell<Instant>,
-}
-
-impl RateLimiter {
-    pub(crate) fn new(per_sec: usize) -> Self {
-        Self { per_sec, empty_at: Cell::new(Instant::now()) }
-    }
-
-    pub(crate) fn spend(&self, amount: usize) {
-        let time = Duration::from_secs_f64(amount as f64 / self.per_sec as f64);
-        self.empty_at.set(self.empty_at.get().max(Instant::now()) + time);
-    }
-
-    /// Returns how long to wait until the rate limit allows more work, or `None` if it does now.
-    pub(crate) fn delay(&self) -> Option<Duration> {
-        self.backlog().checked_sub(BURST).map(|excess| excess + Duration::from_millis(1))
-    }
-
-    fn backlog(&self) -> Duration {
-        self.empty_at.get().saturating_duration_since(Instant::now())
-    }
-}
-
 /// The rate limiters and resource usage of one WebSocket user. Sockets whose access ticket has the `all` permission are
 /// exempt from these limits, and have no `User`.
 pub(crate) struct User {
-    pub(crate) calls: RateLimiter,
-    sent_bytes: RateLimiter,
-    pub(crate) read_bytes: RateLimiter,
+    pub(crate) calls: RateBucket,
+    sent_bytes: RateBucket,
+    pub(crate) read_bytes: RateBucket,
     sockets: Rc<Account>,
     unshared_streams: Rc<Account>,
 }
@@ -82,7 +54,7 @@ impl User {
         self.sockets.used() == 0 && self.rates().iter().all(|(rate, _)| rate.backlog().is_zero())
     }
 
-    fn rates(&self) -> [(&RateLimiter, &'static str); 3] {
+    fn rates(&self) -> [(&RateBucket, &'static str); 3] {
         [(&self.calls, "calls"), (&self.sent_bytes, "sent bytes"), (&self.read_bytes, "read bytes")]
     }
 }
@@ -94,9 +66,9 @@ impl Hub {
         let mut users = self.users.borrow_mut();
         let user = users.entry(name.to_owned()).or_insert_with(|| {
             Rc::new(User {
-                calls: RateLimiter::new(limits.user_calls_per_sec),
-                sent_bytes: RateLimiter::new(limits.user_bytes_per_sec),
-                read_bytes: RateLimiter::new(limits.user_bytes_per_sec.saturating_mul(READ_FACTOR)),
+                calls: RateBucket::new(limits.user_calls_per_sec, BURST),
+                sent_bytes: RateBucket::new(limits.user_bytes_per_sec, BURST),
+                read_bytes: RateBucket::new(limits.user_bytes_per_sec.saturating_mul(READ_FACTOR), BURST),
                 sockets: Rc::default(),
                 unshared_streams: self.unshared_streams.child(),
             })

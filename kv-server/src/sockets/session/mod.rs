@@ -33,7 +33,7 @@ use self::{
     connection::{Connection, Io},
 };
 use super::{
-    hub::{AdmittedSocket, account::Charge, socket::CloseReason, tickets::Ticket, users::RateLimiter},
+    hub::{AdmittedSocket, account::Charge, socket::CloseReason, tickets::Ticket, users::BURST},
     protocol::{BEAT, BEAT_BEFORE_CLOSE, LEAVE},
 };
 
@@ -55,6 +55,7 @@ const READS_PER_POLL_MAX: usize = 16;
 const INTAKE_FACTOR: usize = 10;
 
 const ONLY_TEXT: CloseReason = CloseReason::ByServer(CloseCode::UNSUPPORTED_DATA, "send JSON in text frames");
+use crate::support::rate_bucket::RateBucket;
 
 /// A future that runs within a socket's task: a call, a stream or a timer.
 type Job = LocalBoxFuture<'static, ()>;
@@ -104,8 +105,8 @@ struct Session {
     calls: FuturesUnordered<Job>,
     last_received: Instant,
     read_buffer: Charge,
-    message_intake: RateLimiter,
-    byte_intake: RateLimiter,
+    message_intake: RateBucket,
+    byte_intake: RateBucket,
     /// A timer that pauses reading from the socket while the client exceeds the message rate limit (`message_intake`)
     /// or the byte rate limit (`byte_intake`).
     intake_throttle: Option<Pin<Box<Sleep>>>,
@@ -125,8 +126,8 @@ impl Session {
             calls: FuturesUnordered::new(),
             last_received: Instant::now(),
             read_buffer: caller.socket.memory.charge(0),
-            message_intake: RateLimiter::new(limits.user_calls_per_sec.saturating_mul(INTAKE_FACTOR)),
-            byte_intake: RateLimiter::new(limits.user_bytes_per_sec.saturating_mul(INTAKE_FACTOR)),
+            message_intake: RateBucket::new(limits.user_calls_per_sec.saturating_mul(INTAKE_FACTOR), BURST),
+            byte_intake: RateBucket::new(limits.user_bytes_per_sec.saturating_mul(INTAKE_FACTOR), BURST),
             intake_throttle: None,
             caller,
         }

@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::error::{Error, ErrorKind, Outcome};
+use kv_core::error::{Cause, Error, ErrorKind, Outcome};
 use kv_proto::methods::{Effect, Method};
 use prometheus::{Histogram, IntCounter};
 
@@ -21,10 +21,6 @@ use super::registry::{Buckets, Registry, sum_of};
 const BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
-
-/// The message prefix that identifies errors caused by per-user limits. A prefix is needed because these errors have
-/// the generic kind `Overloaded`, which every client understands.
-const AT_LIMIT: &str = "the user is at its limit";
 
 /// The outcome of a client request, as used in metric labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +108,7 @@ impl RequestMetrics {
             let kind = ErrorKind::ALL.iter().position(|kind| *kind == error.kind());
             let kind = kind.unwrap_or(ErrorKind::ALL.len() - 1);
             self.failed[kind].inc();
-            if error.kind() == ErrorKind::Overloaded && error.message().starts_with(AT_LIMIT) {
+            if error.is(Cause::UserLimit) {
                 self.limited.inc();
             }
         }

@@ -26,6 +26,7 @@
 //!   other nodes, for the same duration or until that node responds. A node that is responding to other operations gets
 //!   the full timeout, so overload doesn't cause additional retries.
 
+use super::resends::Resends;
 use crate::{
     model::{
         error::{Error, ErrorKind, Outcome},
@@ -125,18 +126,15 @@ pub enum Decision {
 /// The retry state of one operation, across all of its attempts.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    kind: OperationKind,
+    resends: Resends,
     destination: Destination,
     deadline: Time,
-    /// Whether an earlier attempt of the write may have taken effect.
-    may_have_applied: bool,
     sent: Option<SentRequest>,
     /// The nodes to skip for the rest of this round of attempts. Each attempt adds at most one entry.
     tried: Vec<NodeId>,
     sends_in_round: u32,
     /// Number of times the exponential backoff has doubled.
     doublings: u32,
-    unanswered: u32,
     first_failure: Option<Time>,
     /// The last node that didn't respond to an attempt within `SILENCE_TIMEOUT_MICROS`, and the time when that attempt
     /// timed out.
@@ -165,15 +163,13 @@ impl Attempt {
     #[must_use]
     pub fn new(kind: OperationKind, destination: Destination, deadline: Time) -> Self {
         Self {
-            kind,
+            resends: Resends::new(kind),
             destination,
             deadline,
-            may_have_applied: false,
             sent: None,
             tried: Vec::new(),
             sends_in_round: 0,
             doublings: 0,
-            unanswered: 0,
             first_failure: None,
             unresponsive: None,
             last_error: None,
@@ -199,7 +195,7 @@ impl Attempt {
             // This includes `Nothing`: if the caller reports no result after a send, the attempt's outcome is unknown.
             (failure, Some(sent)) => self.failed(router, sent, failure, now, random),
         };
-        if let Some(node) = asked.filter(|node| self.kind == OperationKind::ReadAnywhere && self.tried.contains(node)) {
+        if let Some(node) = asked.filter(|node| self.resends.kind == OperationKind::ReadAnywhere && self.tried.contains(node)) {
             router.read_failed_at(node, now);
         }
 
@@ -220,7 +216,7 @@ impl Attempt {
     /// attempt. After aborting, the caller reports [`LastResult::NoAnswer`] or [`LastResult::NotSent`].
     #[must_use]
     pub fn aborts_on_silence(&self) -> bool {
-        self.kind != OperationKind::Write && self.unanswered == 0
+        self.resends.aborts_on_silence()
     }
 
     /// Records that the last attempt succeeded, and updates the router's node health and known leader.
@@ -229,7 +225,7 @@ impl Attempt {
             router.node_answered(sent.node, now);
             router.record_admission(sent.node, false, now);
             // Any replica can serve a `ReadAnywhere`, so its success doesn't identify the leader.
-            if self.kind != OperationKind::ReadAnywhere {
+            if self.resends.kind != OperationKind::ReadAnywhere {
                 router.record_leader(sent.shard, sent.node);
             }
         }
@@ -242,7 +238,7 @@ impl Attempt {
     pub fn session_dropped(&mut self) -> Decision {
         self.sent = None;
         self.tried.clear();
-        if self.may_have_applied {
+        if self.resends.may_have_applied {
             let message = "the cluster was restored from a copy while the write was in flight";
             return Decision::GiveUp(Error::unknown(ErrorKind::SessionExpired, message));
         }
@@ -252,14 +248,14 @@ impl Attempt {
     /// Returns whether an earlier attempt of this write may have taken effect. The current attempt is not considered.
     #[must_use]
     pub fn is_uncertain(&self) -> bool {
-        self.may_have_applied
+        self.resends.may_have_applied
     }
 
     /// Returns whether the write must now be sent as sync, even if the caller requested async, because an earlier
     /// attempt may have taken effect.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
-        self.may_have_applied
+        self.resends.may_have_applied
     }
 
     fn refused(&mut self, router: &mut Router, sent: SentRequest, error: &Error, now: Time) -> Reaction {
@@ -272,9 +268,9 @@ impl Attempt {
             return Reaction::GiveUp(error.clone());
         }
 
-        self.record_outcome(error.outcome());
+        self.resends.record(error.outcome());
         self.last_error = Some(error.clone());
-        let may_retry = self.may_resend();
+        let may_retry = self.resends.may_resend();
 
         // Update the router with the hints even if this operation gives up, because later operations need them too.
         let moved = error.row().is_some_and(|row| router.update_row(row));
@@ -283,7 +279,7 @@ impl Attempt {
         }
 
         if !may_retry {
-            return Reaction::GiveUp(self.with_operations_outcome(error.clone()));
+            return Reaction::GiveUp(self.resends.with_outcome(error.clone()));
         }
 
         match Remedy::of(error.kind()) {
@@ -312,11 +308,11 @@ impl Attempt {
                 Reaction::Wait { micros_min: micros(error) }
             }
             // A new session can't deduplicate earlier attempts, so it could apply an uncertain write twice.
-            Remedy::NewSession if self.kind == OperationKind::SessionWrite && !self.may_have_applied => {
+            Remedy::NewSession if self.resends.kind == OperationKind::SessionWrite && !self.resends.may_have_applied => {
                 point!(SessionRenewed);
                 Reaction::Renew
             }
-            Remedy::NewSession | Remedy::Nothing => Reaction::GiveUp(self.with_operations_outcome(error.clone())),
+            Remedy::NewSession | Remedy::Nothing => Reaction::GiveUp(self.resends.with_outcome(error.clone())),
         }
     }
 
@@ -338,7 +334,7 @@ impl Attempt {
             _ => (Outcome::Unknown, format!("node {node} did not answer in time")),
         };
 
-        self.record_outcome(outcome);
+        self.resends.record(outcome);
         let problem = Error::unknown(ErrorKind::Timeout, message);
         let is_down = if matches!(failure, LastResult::NodeDown | LastResult::ConnectionLost) {
             router.node_failed(node, now, random);
@@ -347,7 +343,7 @@ impl Attempt {
             router.map_wanted = true;
             true
         } else {
-            self.unanswered = self.unanswered.saturating_add(1);
+            self.resends.unanswered = self.resends.unanswered.saturating_add(1);
             if now.micros_since(sent.at) >= SILENCE_TIMEOUT_MICROS {
                 self.unresponsive = Some((node, now));
                 self.reset_tried_after_first_timeout(now);
@@ -371,10 +367,10 @@ impl Attempt {
             self.tried.push(node);
         }
 
-        point!(UncertainWriteResent if self.may_have_applied && self.may_resend());
-        if !self.may_resend() {
+        point!(UncertainWriteResent if self.resends.may_have_applied && self.resends.may_resend());
+        if !self.resends.may_resend() {
             point!(UncertainWriteGivenUp);
-            return Reaction::GiveUp(self.with_operations_outcome(problem));
+            return Reaction::GiveUp(self.resends.with_outcome(problem));
         }
         self.last_error = Some(problem);
         Reaction::Retry
@@ -384,7 +380,7 @@ impl Attempt {
     /// leader in the meantime. Later timeouts don't clear the list. If they did, two unresponsive nodes could keep the
     /// operation from ever reaching a third.
     fn reset_tried_after_first_timeout(&mut self, now: Time) {
-        if self.unanswered == 1 {
+        if self.resends.unanswered == 1 {
             self.tried.clear();
             self.first_failure = Some(now);
         }
@@ -394,7 +390,7 @@ impl Attempt {
         // Fast path: the first attempt of a round goes to the leader, which the packed routing table finds without
         // reading the map's rows.
         if let Destination::Position(position) = self.destination
-            && self.kind != OperationKind::ReadAnywhere
+            && self.resends.kind != OperationKind::ReadAnywhere
             && self.sends_in_round == 0
             && let Some(target) = router.first_choice(position)
             && router.backoff_micros(target.node, now) == 0
@@ -413,7 +409,7 @@ impl Attempt {
 
         // A read that any replica can serve starts at a random replica, to spread the load. All other operations start
         // at the leader.
-        let (leader, start) = match self.kind {
+        let (leader, start) = match self.resends.kind {
             OperationKind::ReadAnywhere => (None, random as usize % count),
             _ => (router.leader(shard), 0),
         };
@@ -422,7 +418,7 @@ impl Attempt {
         let untried = leader.into_iter().chain(replicas).filter(is_untried);
         let backoffs = untried.map(|node| (router.backoff_micros(node, now), node));
         let mut ready = backoffs.clone().filter(|(pause, _)| *pause == 0).map(|(_, node)| node);
-        let chosen = match self.kind {
+        let chosen = match self.resends.kind {
             OperationKind::ReadAnywhere => router.nearest(ready, now, random / count as u64),
             _ => ready.next(),
         };
@@ -464,13 +460,7 @@ impl Attempt {
         self.sends_in_round += 1;
         self.sent = Some(SentRequest { node, shard, at: now });
 
-        // A write without a session can't be retried once it may have arrived, so there is no point in timing it out
-        // early.
-        let remaining = self.deadline.micros_since(now);
-        let answer_micros_max = match self.kind {
-            OperationKind::Write => remaining,
-            _ => remaining.min(RESPONSE_TIMEOUT_MICROS_MIN << self.unanswered.min(10)),
-        };
+        let answer_micros_max = self.resends.timeout_micros(self.deadline.micros_since(now));
         Decision::Send { node, shard, epoch, answer_micros_max }
     }
 
@@ -501,19 +491,6 @@ impl Attempt {
         self.tried.push(sent.node);
     }
 
-    fn record_outcome(&mut self, outcome: Outcome) {
-        let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
-        self.may_have_applied |= is_write && outcome == Outcome::Unknown;
-    }
-
-    fn may_resend(&self) -> bool {
-        !(self.may_have_applied && self.kind == OperationKind::Write)
-    }
-
-    fn with_operations_outcome(&self, error: Error) -> Error {
-        error.with_outcome(if self.may_have_applied { Outcome::Unknown } else { Outcome::NotApplied })
-    }
-
     fn deadline_error(&self) -> Error {
         let error = match &self.last_error {
             // These errors are more informative than a timeout.
@@ -525,7 +502,7 @@ impl Attempt {
             }
             None => Error::unknown(ErrorKind::Timeout, "no node could be contacted before the deadline"),
         };
-        self.with_operations_outcome(error)
+        self.resends.with_outcome(error)
     }
 }
 

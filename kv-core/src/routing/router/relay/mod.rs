@@ -1,8 +1,7 @@
 //! Routes a call on a server, on behalf of a client that has no shard map. Decides which node to try, how long to wait,
 //! and whether to retry on another node.
 //!
-//! * A call is retried on another node if it certainly had no effect, or if it is safe to execute twice, like a read or
-//!   a write in a session. Any other write is executed at most once, because a duplicate could not be detected.
+//! * A call is retried on another node if [that is safe](super::resends).
 //! * The outcome covers all attempts, as it does for an [`Attempt`](super::Attempt). If an earlier attempt of an async
 //!   write may have been accepted, the write is resent as sync.
 //! * A node or its network may hang. An attempt therefore times out after [`RESPONSE_TIMEOUT_MICROS_MIN`], and the
@@ -18,12 +17,12 @@
 
 use crate::{
     model::{
-        error::{Error, ErrorKind, Outcome},
+        error::{Error, ErrorKind},
         shard_map::ShardRow,
         types::{NodeId, Time},
     },
     routing::router::{
-        OperationKind, RESPONSE_TIMEOUT_MICROS_MIN, Remedy, SILENCE_TIMEOUT_MICROS, attempt::leaderless_backoff_micros,
+        OperationKind, RESPONSE_TIMEOUT_MICROS_MIN, Remedy, SILENCE_TIMEOUT_MICROS, attempt::leaderless_backoff_micros, resends::Resends,
     },
 };
 
@@ -46,15 +45,12 @@ pub enum Retry {
 pub struct Relay {
     own: NodeId,
     deadline: Time,
-    kind: OperationKind,
+    resends: Resends,
     is_local_only: bool,
     has_tried_own: bool,
     sent_at: Time,
     first_failure: Option<Time>,
     tries: u32,
-    unanswered: u32,
-    /// Whether an earlier attempt of the write may have taken effect.
-    may_have_applied: bool,
     hint: Option<NodeId>,
     /// The last node that did not respond in time, and the time until which it is skipped.
     unresponsive: Option<(NodeId, Time)>,
@@ -68,14 +64,12 @@ impl Relay {
         Self {
             own,
             deadline,
-            kind,
+            resends: Resends::new(kind),
             is_local_only,
             has_tried_own: false,
             sent_at: Time(0),
             first_failure: None,
             tries: 0,
-            unanswered: 0,
-            may_have_applied: false,
             hint: None,
             unresponsive: None,
         }
@@ -94,19 +88,14 @@ impl Relay {
     /// that, the shard's replicas are tried in round-robin order.
     pub fn next(&mut self, row: &ShardRow, now: Time) -> (NodeId, u64) {
         self.sent_at = now;
-        let left = self.deadline.micros_since(now);
-        let answer_micros_max = match self.kind {
-            OperationKind::Write => left,
-            _ => left.min(RESPONSE_TIMEOUT_MICROS_MIN << self.unanswered.min(10)),
-        };
-        (self.node(row, now), answer_micros_max)
+        (self.node(row, now), self.resends.timeout_micros(self.deadline.micros_since(now)))
     }
 
     /// Returns whether the caller should fail the current attempt with a `Timeout` once its node has sent nothing for
     /// [`SILENCE_TIMEOUT_MICROS`].
     #[must_use]
     pub fn aborts_on_silence(&self) -> bool {
-        self.kind != OperationKind::Write && self.unanswered == 0
+        self.resends.aborts_on_silence()
     }
 
     fn node(&self, row: &ShardRow, now: Time) -> NodeId {
@@ -127,8 +116,7 @@ impl Relay {
     /// Records a failed attempt, and returns whether and when to retry. `error` is either the node's response or the
     /// reason why there was none.
     pub fn failed(&mut self, node: NodeId, error: &Error, now: Time) -> Retry {
-        let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
-        self.may_have_applied |= is_write && error.outcome() == Outcome::Unknown;
+        self.resends.record(error.outcome());
 
         // A node that was slow to fail counts as unresponsive whatever its error, so that the next attempts try the
         // other nodes first.
@@ -136,11 +124,11 @@ impl Relay {
         let is_unresponsive =
             node != self.own && (error.kind() == ErrorKind::Timeout || waited >= RESPONSE_TIMEOUT_MICROS_MIN);
         if is_unresponsive {
-            self.unanswered = self.unanswered.saturating_add(1);
+            self.resends.unanswered = self.resends.unanswered.saturating_add(1);
             self.unresponsive = Some((node, now.plus_micros(SILENCE_TIMEOUT_MICROS)));
         }
         // The other nodes may have elected a leader during the wait, so restart the backoff for the leader search.
-        if is_unresponsive && self.unanswered == 1 {
+        if is_unresponsive && self.resends.unanswered == 1 {
             self.first_failure = Some(now);
         }
         let backoff = leaderless_backoff_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
@@ -149,9 +137,8 @@ impl Relay {
         // overload.
         let is_stuck = is_unresponsive && error.kind() == ErrorKind::Overloaded;
         let elsewhere = is_stuck || matches!(Remedy::of(error.kind()), Remedy::AnotherNode | Remedy::FreshMap);
-        let is_harmless = !(self.may_have_applied && self.kind == OperationKind::Write);
         let is_in_time = now.plus_micros(backoff) < self.deadline;
-        if self.is_local_only || !elsewhere || !is_harmless || !is_in_time {
+        if self.is_local_only || !elsewhere || !self.resends.may_resend() || !is_in_time {
             return Retry::No;
         }
 
@@ -172,7 +159,7 @@ impl Relay {
     /// attempt.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
-        self.may_have_applied
+        self.resends.may_have_applied
     }
 
     /// Converts the last attempt's error into the error for the whole call. Its outcome is `Unknown` if any attempt of
@@ -184,7 +171,7 @@ impl Relay {
     pub fn give_up(&self, error: Error) -> Error {
         match error.kind() {
             ErrorKind::Conflict => error,
-            _ => error.with_outcome(if self.may_have_applied { Outcome::Unknown } else { Outcome::NotApplied }),
+            _ => self.resends.with_outcome(error),
         }
     }
 

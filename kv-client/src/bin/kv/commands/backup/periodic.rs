@@ -84,7 +84,8 @@ impl PeriodicBackup<'_> {
                     }
                 }
                 Err(RunError::Other(Error::Interrupted)) => return Ok(()),
-                Err(RunError::Setup(error)) if !has_succeeded || is_abandoned(&error) => {
+                Err(RunError::Abandoned(error)) => return Err(exit_with_state(NO_BACKUP_MESSAGE)(error)),
+                Err(RunError::Setup(error)) if !has_succeeded => {
                     return Err(exit_with_state(NO_BACKUP_MESSAGE)(error));
                 }
                 Err(RunError::Setup(error) | RunError::Other(error)) => {
@@ -115,11 +116,12 @@ impl PeriodicBackup<'_> {
         if has_cluster_failed {
             store.wait_for_cluster(&client).await?;
         }
-        if is_quick {
-            Ok(store.back_up_quickly(&client, self.options).await?)
+        let taken = if is_quick {
+            store.back_up_quickly(&client, self.options).await
         } else {
-            Ok(store.back_up(&client, self.options).await?)
-        }
+            store.back_up(&client, self.options).await
+        };
+        taken.map_err(|error| if store.is_source_abandoned() { RunError::Abandoned(error) } else { error.into() })
     }
 }
 
@@ -127,12 +129,6 @@ impl PeriodicBackup<'_> {
 /// delay, even if the run overran the interval, so that other commands get a chance to lock the store.
 fn delay(interval: Duration, run_time: Duration, has_failed: bool) -> Duration {
     if has_failed { interval.min(RETRY_AFTER) } else { interval.saturating_sub(run_time) }
-}
-
-/// Returns whether the error means that the client reached old nodes that were excluded from the cluster during a
-/// recovery from quorum loss. The exclusion is permanent, so a retry can't help.
-fn is_abandoned(error: &Error) -> bool {
-    matches!(error, Error::Invalid(what) if what.contains("recovered without them"))
 }
 
 impl LastPrune {
@@ -154,6 +150,8 @@ impl LastPrune {
 enum RunError {
     /// A usage error, or the cluster denied permission.
     Setup(Error),
+    /// The nodes were left out when the cluster was recovered from a loss of quorum.
+    Abandoned(Error),
     Other(Error),
 }
 
