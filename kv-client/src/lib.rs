@@ -78,19 +78,7 @@
 //! [`testing::MemoryKv`] provides a [`Client`] backed by an in-memory store. Tests can inject failures into selected
 //! operations.
 
-// The `backup` module is also compiled into the `kv` binary, so it refers to this library as `kv_client`. See
-// bin/kv/main.rs for the reason.
-#[cfg(feature = "backup")]
-extern crate self as kv_client;
-
 // The crate's layers, from the bottom up. Each layer imports only earlier ones, using their full paths.
-#[doc(hidden)] // Only for this repository's binaries.
-pub mod text;
-
-#[cfg(unix)]
-#[doc(hidden)] // Only for kv-server and the `backup` module.
-pub mod mounts;
-
 mod model;
 
 mod net;
@@ -99,8 +87,8 @@ mod api;
 
 pub mod blobs;
 
-#[cfg(any(feature = "backup", feature = "cli"))]
-#[doc(hidden)] // For `kv import` and the `backup` module, which is also compiled into `kv`.
+#[cfg(feature = "backup")]
+#[doc(hidden)] // Only for `kv import`.
 pub mod import;
 
 pub mod admin;
@@ -171,12 +159,9 @@ pub use model::{
     value::IntoValue,
     watch_token::WatchToken,
 };
+pub use net::dial::{credential::TOKEN_VARIABLE, settings::CONNECT_TIMEOUT_DEFAULT, tls::Tls};
 #[doc(hidden)] // Only for kv-server.
-pub use net::transport;
-pub use net::{
-    dial::{credential::TOKEN_VARIABLE, settings::CONNECT_TIMEOUT_DEFAULT, tls::Tls},
-    forward,
-};
+pub use net::{forward, transport};
 #[cfg(feature = "console")]
 #[doc(hidden)] // Only for this repository's binaries.
 pub use tools::console;
@@ -185,9 +170,3 @@ pub use tools::load;
 #[cfg(feature = "console")]
 #[doc(hidden)] // Only for `kv` and kv-server.
 pub use tools::{ticket, topic_text};
-
-// Checks that the default features don't link `serde_json`. Linking it makes this comparison ambiguous, both here and
-// in every application. The check is only compiled under clippy, because an application's own features may cause a
-// dependency to link that crate.
-#[cfg(all(clippy, feature = "cli", not(any(feature = "backup", feature = "json", feature = "object-store"))))]
-const _: fn(usize, &[usize]) -> bool = |count, numbers| count == numbers.iter().sum();

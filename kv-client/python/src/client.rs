@@ -97,7 +97,7 @@ impl Client {
             Tls::new(authority).with(own, |tls, (certificate, key)| tls.certificate(certificate, key))
         });
         let mut builder = kv_client::Client::builder()
-            .url(kv_client::text::pasted::bare(&url.0))?
+            .url(kv_common::text::pasted::bare(&url.0))?
             .with(token, |builder, token| builder.token(token.0))
             .with(tls, ClientBuilder::tls)
             .with(timeout, |builder, timeout| builder.deadline(timeout.0))

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kv_common::backoff;
 use kv_core::{
     backup::{BackupAnswer, Call, CutId},
     error::{Error, ErrorKind},
@@ -64,7 +65,7 @@ pub struct Nodes {
 pub struct Retries<'a> {
     nodes: &'a Nodes,
     until: Instant,
-    backoff: Duration,
+    retries: u32,
 }
 
 impl Nodes {
@@ -95,7 +96,7 @@ impl Nodes {
 
     /// Returns the retry state for a new request of a backup or restore. The retry timeout starts now.
     pub fn retries(&self) -> Retries<'_> {
-        Retries { nodes: self, until: Instant::now() + self.patience, backoff: Duration::from_millis(10) }
+        Retries { nodes: self, until: Instant::now() + self.patience, retries: 0 }
     }
 
     /// Sends the backup requests in `calls` to their nodes concurrently, without retries, and returns each with its
@@ -231,11 +232,9 @@ impl Retries<'_> {
             _ => self.nodes.cluster.routing.map_wanted.notify_one(),
         }
         tracing::debug!(%error, "retrying a backup or restore step");
-        if error.kind() == ErrorKind::Overloaded {
-            self.backoff = self.backoff.min(overload_pause(&error));
-        }
-        sleep(self.backoff.mul_f64(0.5 + fastrand::f64())).await;
-        self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+        let max = if error.kind() == ErrorKind::Overloaded { overload_pause(&error) } else { BACKOFF_MAX };
+        sleep(backoff(Duration::from_millis(10)..=max, self.retries)).await;
+        self.retries += 1;
         Ok(())
     }
 }

@@ -27,10 +27,10 @@
 //! nodes that must be upgraded first. `Conflict` means that a later operation superseded the one being waited for. With
 //! an in-memory client, every call fails with `Invalid`.
 
-#[cfg(any(feature = "backup", feature = "cli"))]
+#[cfg(feature = "backup")]
 mod activity;
-#[cfg(any(feature = "backup", feature = "cli"))]
-#[doc(hidden)] // Used by the `backup` module, including when it is built as part of `kv`.
+#[cfg(feature = "backup")]
+#[doc(hidden)] // Used by `kv`.
 pub mod backup_calls;
 pub mod doctor;
 #[doc(hidden)] // Used by the binaries in this repository.
@@ -44,7 +44,7 @@ mod tests;
 mod users;
 
 #[doc(hidden)] // Used by kv-server.
-pub use self::status::{report::query_failure};
+pub use self::status::report::query_failure;
 pub use self::{
     handle::Admin,
     members::{

@@ -363,7 +363,8 @@ struct Runtime {
 impl Runtime {
     fn start() -> Result<Self> {
         let refused = |error: io::Error| {
-            Error::not_applied(ErrorKind::Overloaded, format!("the client's thread can't start: {error}")).with_source(error)
+            Error::not_applied(ErrorKind::Overloaded, format!("the client's thread can't start: {error}"))
+                .with_source(error)
         };
         let runtime = Builder::new_current_thread().enable_all().build().map_err(refused)?;
         let handle = runtime.handle().clone();

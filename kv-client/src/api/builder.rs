@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kv_common::text::pasted::check_path;
 use kv_core::{types::ClusterId, users::is_name};
 use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +22,6 @@ use crate::{
         dial::{dialer::Dialer, tls::Tls},
         transport::resolve,
     },
-    text::pasted::check_path,
 };
 
 /// Maximum number of addresses that a client can be configured with. A longer list is rejected with `Invalid`.

@@ -32,6 +32,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, future::BoxFuture};
+use kv_common::text::shown;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -46,15 +47,12 @@ use super::{
         write::Put,
     },
 };
-use crate::{
-    model::{
-        error::{Error, Result},
-        keys::{KeyOrKeys, Keys},
-        types::{self, Consistency, KeyEntry, Revision},
-        value::invalid_value,
-        watch_token::WatchToken,
-    },
-    text::shown,
+use crate::model::{
+    error::{Error, Result},
+    keys::{KeyOrKeys, Keys},
+    types::{self, Consistency, KeyEntry, Revision},
+    value::invalid_value,
+    watch_token::WatchToken,
 };
 
 /// Maximum number of characters of serde's message to include in an error, since the message may contain the entire

@@ -9,7 +9,6 @@ use std::{
 };
 
 use futures_util::future::join;
-use kv_client::admin::backup_calls::{Nodes, lock};
 use kv_core::{
     backup::{BackupStep, Call, Cut, CutId, ShardCut},
     error::Error as CoreError,
@@ -22,6 +21,7 @@ use super::{
     error::Result,
     round::{CopyTime, Round, Rounds, STRAGGLER_WAIT},
 };
+use crate::{admin::backup_calls::Nodes, model::poison::lock};
 
 /// Limits how often a backup may extend its retry timeout. A failed attempt to checkpoint the cluster restarts the
 /// timeout if the attempt got as far as pausing writes. The limit keeps a failing backup from pausing writes over and

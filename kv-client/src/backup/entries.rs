@@ -7,7 +7,6 @@ use futures_util::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use kv_client::{KeyEntry, Keys, admin::backup_calls::key_entry};
 use kv_core::{
     backup::BackupEntry,
     command::transaction::TRANSACTION_KEYS_MAX,
@@ -20,6 +19,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{
     error::{Error, Result},
     verify::{Verified, corruption_error},
+};
+use crate::{
+    admin::backup_calls::key_entry,
+    model::{keys::Keys, types::KeyEntry},
 };
 
 /// Size in bytes at which a batch of backup entries is flushed. The last entry can take a batch past this size, so the

@@ -9,7 +9,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub enum Error {
     /// The cluster rejected a request or didn't respond.
     #[error(transparent)]
-    Cluster(#[from] kv_client::Error),
+    Cluster(#[from] crate::model::error::Error),
     /// The backup store rejected a request, is full, didn't respond, or is locked by another backup.
     #[error("{0}")]
     Store(String),

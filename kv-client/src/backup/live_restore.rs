@@ -13,16 +13,21 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
-use kv_client::{
-    Client, Consistency, KeyEntry, Keys,
-    admin::backup_calls::{Nodes, lock},
-    import::{self, Catalog, Chosen, Import, ImportOptions, TICKETS, is_ticket, may_have_parts},
-};
 
 use super::{
     entries::Filter,
     error::{Error, Result},
     verify::Verified,
+};
+use crate::{
+    admin::backup_calls::Nodes,
+    api::client::Client,
+    import::{self, Catalog, Chosen, Import, ImportOptions, TICKETS, is_ticket, may_have_parts},
+    model::{
+        keys::Keys,
+        poison::lock,
+        types::{Consistency, KeyEntry},
+    },
 };
 
 /// Maximum number of in-flight write batches for each shard that a restore is reading from the backup. A batch has up

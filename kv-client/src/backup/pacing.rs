@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use kv_client::admin::backup_calls::{lock, overload_pause};
 use kv_core::{
     error::{Error, ErrorKind},
     types::ShardId,
@@ -20,6 +19,8 @@ use tokio::{
     sync::Notify,
     time::{Instant, sleep},
 };
+
+use crate::{admin::backup_calls::overload_pause, model::poison::lock};
 
 /// Minimum congestion window, in batches. With fewer in flight, a shard would have no batch to accept while it is
 /// fsyncing.

@@ -21,12 +21,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
-use kv_client::{
-    Client, Consistency, KeyEntry, Keys,
-    admin::backup_calls::Nodes,
-    import::{needed_level, with_new_topic_id},
-    text::shown,
-};
+use kv_common::text::shown;
 use kv_core::{
     backup::{Restore, cover_the_ring},
     error::{Error as CoreError, ErrorKind},
@@ -46,6 +41,15 @@ use super::{
     pacing::Pacing,
     store::manifest::Backup,
     verify::Verified,
+};
+use crate::{
+    admin::backup_calls::Nodes,
+    api::client::Client,
+    import::{needed_level, with_new_topic_id},
+    model::{
+        keys::Keys,
+        types::{Consistency, KeyEntry},
+    },
 };
 
 /// Concurrency limit for a full restore. It is used in two places: for the requests that record the restore's progress

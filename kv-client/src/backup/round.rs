@@ -11,13 +11,14 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use kv_client::admin::backup_calls::Nodes;
 use kv_core::{
     backup::{BackupAnswer, BackupStep, Call, CutId, OfferedFiles},
     error::Error,
     types::{NodeId, ShardId},
 };
 use tokio::time::{Instant, timeout};
+
+use crate::admin::backup_calls::Nodes;
 
 /// Minimum time for which a backup waits for slower nodes, once at least one replica of every shard has responded. The
 /// first response may have come from a deposed leader, while the current leader is simply further away.

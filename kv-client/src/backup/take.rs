@@ -16,10 +16,6 @@ use futures_util::{
     future::{join3, try_join_all},
     stream,
 };
-use kv_client::{
-    Client,
-    admin::backup_calls::{Nodes, lock},
-};
 use kv_core::{
     backup::{
         AppliedState, BackupAnswer, BackupStep, CHUNK_BYTES_MAX, Call, CutId, FileDescription, FileHashVerifier,
@@ -48,6 +44,7 @@ use super::{
         upload::Uploads,
     },
 };
+use crate::{admin::backup_calls::Nodes, api::client::Client, model::poison::lock};
 
 /// The default for [`BackupOptions::bytes_per_second`].
 pub const BYTES_PER_SECOND_DEFAULT: u64 = 64 * 1024 * 1024;

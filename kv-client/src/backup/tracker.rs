@@ -5,10 +5,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kv_client::admin::backup_calls::lock;
 use tokio::sync::watch;
 
 use super::error::{Error, Result};
+use crate::model::poison::lock;
 
 /// Maximum number of buffered warnings that the caller has not yet taken. Any more are only logged.
 const WARNINGS_MAX: usize = 1_024;

@@ -4,12 +4,7 @@
 use std::{collections::BTreeSet, fmt, pin::pin, sync::Arc};
 
 use futures_util::{StreamExt, stream};
-use kv_client::{
-    Client,
-    admin::{backup_calls::restore_user, format::size},
-    import::Chosen,
-    text::shown,
-};
+use kv_common::text::shown;
 use kv_core::backup::BackupReader;
 use tokio::task::spawn_blocking;
 
@@ -20,6 +15,11 @@ use super::{
         download::Download,
         manifest::{Backup, Shard},
     },
+};
+use crate::{
+    admin::{backup_calls::restore_user, format::size},
+    api::client::Client,
+    import::Chosen,
 };
 
 /// Maximum number of example keys listed in a message.

@@ -128,8 +128,9 @@ impl Stream for Download {
         for number in numbers.take(CONCURRENT_PIECES_MAX).skip(this.reads.len()) {
             this.reads.push_back(tokio::spawn(read(this.bucket.clone(), this.blob.clone(), number)));
         }
-        let piece = ready!(this.reads[0].poll_unpin(context))
-            .unwrap_or_else(|error| Err(Error::not_applied(ErrorKind::Internal, format!("reading a piece: {error}")).with_source(error)));
+        let piece = ready!(this.reads[0].poll_unpin(context)).unwrap_or_else(|error| {
+            Err(Error::not_applied(ErrorKind::Internal, format!("reading a piece: {error}")).with_source(error))
+        });
         this.reads.pop_front();
 
         let chunk = piece.and_then(|piece| this.take(&piece));

@@ -25,7 +25,7 @@
 mod collector;
 mod delete;
 mod download;
-#[cfg(any(feature = "backup", feature = "cli"))]
+#[cfg(feature = "backup")]
 pub(crate) mod import;
 mod layout;
 #[cfg(feature = "object-store")]

@@ -11,7 +11,11 @@ use futures_util::{
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{Blob, Bucket, CONCURRENT_PIECES_MAX, OnProgress, PIECE_BYTES, invalid, upload::Upload};
-use crate::model::{error::{Error, Result}, types::Revision, value::IntoValue};
+use crate::model::{
+    error::{Error, Result},
+    types::Revision,
+    value::IntoValue,
+};
 
 impl Bucket {
     /// Writes a blob. Readers see the old blob until the new one is complete. If several writers race, the last to

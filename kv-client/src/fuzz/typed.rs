@@ -5,6 +5,7 @@ use std::{
     str::FromStr,
 };
 
+use kv_common::text::{self, pasted};
 use kv_core::snapshot::SnapshotId;
 use kv_judge::fuzz::Target;
 
@@ -14,7 +15,6 @@ use crate::{
         topics::{DeliveryId, Position, Start},
     },
     model::{partition::Partition, watch_token::WatchToken},
-    text::{self, pasted},
     tools::{ticket, topic_text},
 };
 

@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kv_common::text::shown;
 use kv_core::topic::{Name, TOPICS};
 
 pub use self::catalog::{Catalog, Chosen};
@@ -34,7 +35,6 @@ use crate::{
         poison::lock,
         types::Durability,
     },
-    text::shown,
 };
 
 /// The key prefix under which WebSocket tickets are stored.

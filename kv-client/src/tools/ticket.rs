@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kv_core::{
+    codec::hex,
     range::KeyRange,
     topic::{Name, TOPICS},
 };
@@ -138,8 +139,4 @@ pub fn key_of(ticket: &str) -> Result<String, String> {
         return Err("a ticket has 43 to 128 characters; give its whole text".to_owned());
     }
     Ok(TICKETS.to_owned() + &hex(digest(&SHA256, ticket.as_bytes()).as_ref()))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

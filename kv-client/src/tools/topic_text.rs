@@ -8,12 +8,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use kv_common::text::{self, millis};
 use serde::Serialize;
 
-use crate::{
-    api::topics::{GroupStatus, PartitionStatus, TopicStatus, WhenFull},
-    text::{self, millis},
-};
+use crate::api::topics::{GroupStatus, PartitionStatus, TopicStatus, WhenFull};
 
 /// A limit, or `None` for unlimited (written `none`). This alias is needed because clap gives a literal
 /// `Option<Option<T>>` a special meaning.

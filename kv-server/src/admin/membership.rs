@@ -40,8 +40,8 @@ use tonic::{Status, transport::Channel};
 
 use crate::{
     convert::{
-        audit_event_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
-        standing_from_wire, user_to_wire,
+        audit_event_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire, standing_from_wire,
+        user_to_wire,
     },
     net::{dial::PingFrequency, tls::Authority},
     shared::{Shared, inbox::Event},

@@ -16,7 +16,7 @@ use std::{
     time::SystemTime,
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     bootstrap::IdentityError,
     checkpoint::names_of,

@@ -1,6 +1,6 @@
 //! Parses and formats the names and values of cluster settings in human-readable form.
 
-use kv_client::text::{NotSize, exact_size, size, whole_millis, whole_minutes};
+use kv_common::text::{NotSize, exact_size, size, whole_millis, whole_minutes};
 use kv_core::{
     cluster_settings::{ClusterSettings, LEADER_MODES, LOG_LEVELS, Setting, zone_hash},
     error::Error,
@@ -118,7 +118,7 @@ pub(crate) fn format_value(setting: Setting, value: u64, map: &ShardMap) -> Stri
         Setting::Leaders => LEADER_MODES[setting.nearest(value) as usize].to_owned(),
         Setting::LeaderZone => {
             let zone = zones(map).find(|zone| zone_hash(zone) == value);
-            zone.map_or("a zone that has no node".to_owned(), |zone| kv_client::text::shown(zone.as_bytes()))
+            zone.map_or("a zone that has no node".to_owned(), |zone| kv_common::text::shown(zone.as_bytes()))
         }
         Setting::RepairPaused => (value != 0).to_string(),
         Setting::MoveBytesPerSecond | Setting::SplitBytes => exact_size(value),

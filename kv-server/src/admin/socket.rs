@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     error::Error,
     types::NodeId,

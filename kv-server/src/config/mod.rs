@@ -11,7 +11,8 @@ use std::{
     path::PathBuf,
 };
 
-use kv_client::{text::pasted::check_path, transport::host_of};
+use kv_client::transport::host_of;
+use kv_common::text::pasted::check_path;
 use kv_core::{
     bootstrap::{BootstrapSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
     cluster_settings::MOVED_BYTES_MIN,

@@ -81,7 +81,8 @@ pub(crate) fn refused_call(code: Code, message: &str) -> Status {
 /// transport failure.
 pub(crate) fn error_from_status(status: &Status) -> Error {
     if status.code() == Code::Unimplemented {
-        let message = "it does not know this call: it runs an older version of kv-server, or this is another of its ports";
+        let message =
+            "it does not know this call: it runs an older version of kv-server, or this is another of its ports";
         return Error::not_applied(ErrorKind::NoQuorum, message).because(Cause::UnknownCall);
     }
     let detail = status::from_details(status.details());

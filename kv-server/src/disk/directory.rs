@@ -26,7 +26,7 @@ use std::{
     sync::Arc,
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     bootstrap::{
         DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, JoinerFile, StoredIdentity, accepted_copy_advice,

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
 use rustix::fs::OFlags;
 

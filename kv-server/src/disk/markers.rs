@@ -8,7 +8,7 @@
 
 use std::io;
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::types::{ClusterId, NodeId};
 
 use super::{DataPath, DirectoryError, directory::PARTS, if_present};

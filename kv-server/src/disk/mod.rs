@@ -37,7 +37,7 @@ mod stored;
 
 use std::{fs, io, path::Path, thread, time::Duration};
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind};
 use rustix::io::Errno;
 

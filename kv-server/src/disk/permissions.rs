@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{bootstrap::IDENTITY_PATH, identity::MAP_PATH, users::USERS_PATH};
 
 use super::{DataPath, directory::PARTS, if_present, set_aside::SET_ASIDE};

@@ -5,7 +5,7 @@
 //! cluster.
 
 use futures_util::future::join_all;
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 
 use super::{entry::known_cluster::is_removal, server::Server};
 use crate::{

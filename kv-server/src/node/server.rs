@@ -15,11 +15,8 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt};
-use kv_client::{
-    mounts::missing_mount,
-    text::shown_path,
-    transport::{host_of, names},
-};
+use kv_client::transport::{host_of, names};
+use kv_common::{mounts::missing_mount, text::shown_path};
 use kv_core::{
     bootstrap::IDENTITY_PATH,
     checkpoint::newest_checkpoints,

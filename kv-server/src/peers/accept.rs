@@ -302,7 +302,12 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     // any of its messages.
     let introduction = starts::introduction(hello.start, hello.run, &hello.earlier);
     if admission == Admission::Member {
-        shared.peering.starts.check_peer(node, &introduction, &shared.view, &shared.stop).await.map_err(refusal_to_wire)?;
+        shared
+            .peering
+            .starts
+            .check_peer(node, &introduction, &shared.view, &shared.stop)
+            .await
+            .map_err(refusal_to_wire)?;
     }
 
     let level = level_from_wire(hello.level);

@@ -10,6 +10,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::stream;
 use kv_client::transport;
+use kv_common::backoff;
 use kv_core::{
     identity::{Start, check_level},
     io::Input,
@@ -96,7 +97,7 @@ impl LaneTask {
     pub(super) async fn run(self) {
         let mut contact = PeerLiveness::new(&self.shared.inbox, self.to);
         let mut loss = None;
-        let mut backoff = BACKOFF_MIN;
+        let mut failures = 0_u32;
         let mut address_index = 0;
         loop {
             // A peer may have several addresses, such as the configured one and the one in the map. Each failed attempt
@@ -136,7 +137,7 @@ impl LaneTask {
             // A failover may be waiting for the result of the next attempt, so skip the backoff unless the connection
             // closed right after it opened.
             if contact.is_alive() && (!was_up || began.elapsed() >= BACKOFF_MIN) {
-                backoff = BACKOFF_MIN;
+                failures = 0;
                 continue;
             }
 
@@ -146,9 +147,8 @@ impl LaneTask {
                 address_index += 1;
             }
 
-            backoff = if was_up { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-            // Jitter keeps nodes from all reconnecting at the same time.
-            sleep(backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            failures = if was_up { 0 } else { failures.saturating_add(1) };
+            sleep(backoff(BACKOFF_MIN..=BACKOFF_MAX, failures)).await;
         }
     }
 
@@ -156,7 +156,8 @@ impl LaneTask {
     /// of the main connection are recorded, because they determine whether the peer counts as reachable.
     fn record_connect_failure(&self, address: &str, addresses: &[String], reason: LinkError) {
         // A rejection because of a join is not an outage. The peer is reachable, and a later attempt will succeed.
-        let is_new = |node| self.shared.view.map().is_some_and(|map| map.map().members.standing(node) == Standing::Filling);
+        let is_new =
+            |node| self.shared.view.map().is_some_and(|map| map.map().members.standing(node) == Standing::Filling);
         if matches!(reason, LinkError::Joining(node, _) if is_new(node)) {
             return;
         }

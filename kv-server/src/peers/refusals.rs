@@ -3,9 +3,9 @@
 use std::sync::Mutex;
 
 use kv_core::{
-    level::Level,
     bootstrap::{BootstrapMessage, BootstrapRefusal},
     identity::{self, Refusal, RefusalKind},
+    level::Level,
     types::{ClusterId, Incarnation, MapVersion, NodeId},
 };
 use kv_proto::v1;

@@ -10,6 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use kv_client::transport;
+use kv_common::backoff;
 use kv_core::{level::Level, types::NodeId};
 use kv_proto::v1::{self, envelope::Content};
 use tokio::time::{sleep, timeout};
@@ -32,11 +33,11 @@ const INBOUND_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// Periodically probes for the new addresses of unreachable peers. Runs for the lifetime of the node.
 pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
     shared.identity.until_bootstrapped().await;
-    let mut backoff = BACKOFF_MIN;
+    let mut rounds = 0_u32;
     loop {
-        sleep(backoff).await;
+        sleep(backoff(BACKOFF_MIN..=BACKOFF_MAX, rounds)).await;
         let mut addresses = Vec::from_iter(addresses_to_probe(&shared));
-        backoff = if addresses.is_empty() { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+        rounds = if addresses.is_empty() { 0 } else { rounds.saturating_add(1) };
         fastrand::shuffle(&mut addresses);
         let handshakes =
             addresses.iter().take(ROUND_ADDRESSES_MAX).map(|(address, to)| probe_address(&shared, address, *to));

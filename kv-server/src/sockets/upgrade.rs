@@ -5,7 +5,7 @@ use std::io::{self, Cursor};
 
 use axum::http::StatusCode;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use kv_client::text::pasted;
+use kv_common::text::pasted;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

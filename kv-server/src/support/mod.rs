@@ -8,6 +8,6 @@ pub(crate) mod locks;
 pub(crate) mod log_rate_limit;
 pub(crate) mod open_files;
 pub(crate) mod partitions;
-pub(crate) mod slow_steps;
 pub(crate) mod rate_bucket;
+pub(crate) mod slow_steps;
 pub(crate) mod stop;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kv_common::text::shown;
 use kv_core::types::ShardId;
 use kv_proto::v1::ReplicaRole;
 
@@ -9,15 +10,12 @@ use super::{
     evidence::{Check, Evidence},
     finding::Finding,
 };
-use crate::{
-    admin::{
-        format::{count, shard_names},
-        status::{
-            layout::{Node, Shard, Standing},
-            reason::{Reason, sentences},
-        },
+use crate::admin::{
+    format::{count, shard_names},
+    status::{
+        layout::{Node, Shard, Standing},
+        reason::{Reason, sentences},
     },
-    text::shown,
 };
 
 /// The availability checks, ordered so that causes are reported before their effects.

@@ -2,18 +2,16 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use kv_common::text::shown;
 use kv_proto::v1::SlowReason;
 
 use super::{
     evidence::{Check, Evidence, quantile},
     finding::Finding,
 };
-use crate::{
-    admin::{
-        format::{size, span},
-        status::report::NodeResponse,
-    },
-    text::shown,
+use crate::admin::{
+    format::{size, span},
+    status::report::NodeResponse,
 };
 
 pub(super) const CHECKS: &[Check] =

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use kv_common::text::shown;
 use kv_core::{
     level::Level,
     types::{META_SHARD, ShardId},
@@ -14,10 +15,7 @@ use super::{
     evidence::{Check, Evidence, share},
     finding::Finding,
 };
-use crate::{
-    admin::format::{node_names, shard_names, span},
-    text::shown,
-};
+use crate::admin::format::{node_names, shard_names, span};
 
 pub(super) const CHECKS: &[Check] =
     &[certificates, backup, versions, repairs, hot_shard, busy_leader, indivisible_shards];

@@ -1,13 +1,14 @@
 //! Checks for recurring disruptions, between which the cluster may look healthy. The nodes themselves count the
 //! occurrences.
 
+use kv_common::text::shown;
 use kv_proto::v1;
 
 use super::{
     evidence::{Check, Evidence},
     finding::Finding,
 };
-use crate::{admin::format::span, text::shown};
+use crate::admin::format::span;
 
 /// The stability checks, ordered so that causes are reported before their effects.
 pub(super) const CHECKS: &[Check] = &[restarts, broken_connections, elections];

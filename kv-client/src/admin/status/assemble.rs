@@ -5,6 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use kv_common::text::shown;
 use kv_core::{
     placement::Tolerance,
     shard_map::{self, ReplicaPlace, ShardMap, ShardRow},
@@ -20,7 +21,7 @@ use super::{
     report::{NodeQueryResult, NodeResponse, report},
     settings::Setting,
 };
-use crate::{net::transport::NotConnected, text::shown};
+use crate::net::transport::NotConnected;
 
 impl Layout {
     /// Builds the layout from a shard map and the nodes' status responses.

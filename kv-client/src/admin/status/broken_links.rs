@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use kv_common::text::shown;
 use kv_core::types::NodeId;
 
 use super::report::NodeResponse;
-use crate::{admin::format::node_names, text::shown};
+use crate::admin::format::node_names;
 
 /// A connectivity failure: a node responds to this client, but some of its peers can't reach it. Displays as a
 /// sentence.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use kv_common::text::shown;
 use kv_core::types::NodeId;
 
 use super::report::NodeResponse;
-use crate::text::shown;
 
 /// A cluster setting that can be changed at runtime with [`Admin::set`](crate::admin::Admin::set).
 #[derive(Clone, Debug, PartialEq, Eq)]

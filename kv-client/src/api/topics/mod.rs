@@ -46,9 +46,9 @@ mod delivery;
 mod describe;
 mod group;
 mod history;
-#[cfg(any(feature = "backup", feature = "cli"))]
+#[cfg(feature = "backup")]
 pub(crate) mod import;
-#[cfg(any(feature = "backup", feature = "cli"))]
+#[cfg(feature = "backup")]
 mod imported_delays;
 #[cfg(feature = "json")]
 mod json;

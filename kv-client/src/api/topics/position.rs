@@ -2,13 +2,11 @@
 
 use std::{fmt, str::FromStr, time::SystemTime};
 
+use kv_common::text;
 use kv_core::topic::Cursor;
 
 use super::invalid;
-use crate::{
-    model::error::{Error, Result},
-    text,
-};
+use crate::model::error::{Error, Result};
 
 /// A subscriber's position in every partition of a topic. Store its string form to resume from the same position later.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt, sync::Arc, time::Duration};
 
-use kv_client::{text, transport};
+use kv_common::text;
 use object_store::{
     BackoffConfig, ObjectStore, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
@@ -17,7 +17,10 @@ use object_store::{
 use reqwest::Url;
 
 use super::transient::Connector;
-use crate::backup::error::{Error, Result};
+use crate::{
+    backup::error::{Error, Result},
+    net::transport,
+};
 
 /// Maximum backoff between retries of an object store request.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);

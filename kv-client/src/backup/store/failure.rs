@@ -5,7 +5,7 @@
 
 use std::{error::Error as StdError, io, time::Duration};
 
-use kv_client::text::shown;
+use kv_common::text::shown;
 use object_store::client::{HttpError, HttpErrorKind};
 
 use crate::backup::error::Error;

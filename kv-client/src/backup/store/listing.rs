@@ -175,7 +175,7 @@ impl ListedManifest {
 /// Parses an age such as `5m`, and returns the time that long ago. The unit is required, because a bare number is more
 /// likely to be an id prefix.
 pub(super) fn time_of_age(text: &str) -> Option<SystemTime> {
-    let age = kv_client::text::duration(text).ok().filter(|_| text.ends_with(char::is_alphabetic))?;
+    let age = kv_common::text::duration(text).ok().filter(|_| text.ends_with(char::is_alphabetic))?;
     Some(UNIX_EPOCH + UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age))
 }
 
@@ -199,7 +199,7 @@ impl FromStr for At {
 
         let advice = "write the id of a backup, or a time in UTC or with its offset, such as 2027-01-31 or \
                       2027-01-31T03:00+01:00; `kv backup list` shows both. An age such as 5m works too";
-        let span = kv_client::text::date(text).ok_or_else(|| Error::Invalid(advice.to_owned()))?;
+        let span = kv_common::text::date(text).ok_or_else(|| Error::Invalid(advice.to_owned()))?;
         Ok(Self::Time(*span.end()))
     }
 }

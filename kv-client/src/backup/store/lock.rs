@@ -27,12 +27,14 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_client::admin::backup_calls::lock;
 use object_store::{ObjectMeta, path::Path};
 use tokio::time::{Instant, sleep};
 
 use super::{Store, failure::Cause, is_hex, path, prune::CONCURRENT_DELETES_MAX, requests::RequestResult};
-use crate::backup::error::{Error, Result};
+use crate::{
+    backup::error::{Error, Result},
+    model::poison::lock,
+};
 
 pub(super) const RUNNING: &str = "running";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);

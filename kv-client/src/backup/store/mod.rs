@@ -47,7 +47,7 @@ use std::{
     time::Duration,
 };
 
-use kv_client::{
+use kv_common::{
     mounts::missing_mount,
     text::{pasted::check_path, shown},
 };

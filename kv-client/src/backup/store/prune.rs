@@ -14,7 +14,6 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_client::admin::format::size;
 use kv_core::{backup::BACKUP_DIRECTORY, types::ClusterId};
 use object_store::{ObjectMeta, path::Path};
 use tokio::time::timeout;
@@ -30,9 +29,12 @@ use super::{
     path,
     retention::{Candidate, Retention, kept_by},
 };
-use crate::backup::{
-    CLEAN_UP_WAIT,
-    error::{Error, Result},
+use crate::{
+    admin::format::size,
+    backup::{
+        CLEAN_UP_WAIT,
+        error::{Error, Result},
+    },
 };
 
 const PIN: &str = "pin-";

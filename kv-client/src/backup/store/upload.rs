@@ -13,7 +13,6 @@ use std::{
 use age::{Encryptor, stream::StreamWriter};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kv_client::admin::backup_calls::lock;
 use kv_core::{
     backup::{BACKUP_DIRECTORY, FileDescription},
     types::{ClusterId, ShardId},
@@ -32,7 +31,10 @@ use super::{
     requests::RequestResult,
     sha256,
 };
-use crate::backup::error::{Error, Result};
+use crate::{
+    backup::error::{Error, Result},
+    model::poison::lock,
+};
 
 /// Part size in bytes for multipart uploads, unless the file would need more than [`PARTS_MAX`] parts. At most three
 /// parts per upload are in memory.

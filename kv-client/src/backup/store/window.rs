@@ -189,7 +189,7 @@ impl FromStr for WindowEnd {
 
     fn from_str(text: &str) -> Result<Self> {
         let at: At = text.parse()?;
-        if let Some(span) = kv_client::text::date(text) {
+        if let Some(span) = kv_common::text::date(text) {
             let last_second = if text.contains('.') { Duration::ZERO } else { SECOND };
             return Ok(Self::Time(*span.start()..=*span.end() + last_second));
         }

@@ -1,10 +1,17 @@
 //! Checks and reverts the change to a single key.
 
 use bytes::Bytes;
-use kv_client::{Client, Consistency, ErrorKind, Revision, import::is_part};
 use kv_core::backup::Difference;
 
-use crate::backup::{error::Result, live_restore::Selection};
+use crate::{
+    api::client::Client,
+    backup::{error::Result, live_restore::Selection},
+    import::is_part,
+    model::{
+        error::ErrorKind,
+        types::{Consistency, Revision},
+    },
+};
 
 /// How a key changed between two backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,7 +19,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_client::{Client, admin::backup_calls::lock};
 use kv_core::backup::BackupDiff;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -33,6 +32,7 @@ use super::{
     live_restore::Selection,
     store::{Store, window::Window},
 };
+use crate::{api::client::Client, model::poison::lock};
 
 /// Maximum total size of the changes that an undo keeps in memory, in bytes.
 const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -8,7 +8,8 @@ use std::{
     path::Path,
 };
 
-use kv_client::{VALUE_BYTES_MAX, text::shown_path};
+use kv_client::VALUE_BYTES_MAX;
+use kv_common::text::shown_path;
 
 use crate::output::{exit::Exit, shown};
 

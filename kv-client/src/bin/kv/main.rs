@@ -4,23 +4,6 @@
 //! Results go to standard output, and everything else to standard error. See [`output::exit`] for the exit codes.
 
 mod args;
-// `kv` compiles its own copy of the library's `backup` module, because the library's default features must exclude that
-// module.
-//
-// The module uses `serde_json`, both directly and through `object_store`. If the library's code references either
-// crate, even privately, `impl PartialEq<Value> for u64` becomes visible to every application, and code such as
-// `count == numbers.sum()` no longer compiles. A dependency that only this binary references does not have that effect.
-//
-// The alternatives don't work, or cost more:
-// * Cargo builds a binary with the same features as its library. `required-features` does not enable any, so
-//   `cargo install` would skip `kv`.
-// * Moving `kv` to its own package would break `cargo install --path kv-client`.
-// * A separate backup crate would depend on `Client` and be re-exported next to it, a cycle that Cargo rejects. The
-//   library would have to move into a third crate, and `cargo semver-checks` can't follow re-exports from another
-//   crate.
-#[path = "../../backup/mod.rs"]
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "it is written for the library")]
-mod backup;
 mod commands;
 mod input;
 mod options;
@@ -28,7 +11,7 @@ mod output;
 mod signals;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use kv_client::{console::variables, text::arguments_have_controls};
+use kv_client::console::variables;
 // This crate has no code. It only gives the dependencies the features that all of kv's builds share.
 use kv_features as _;
 
@@ -40,6 +23,7 @@ use commands::{
     data::{blob, count, export, import, internal_keys, keys, lock, scan, txn, watch},
     topics::{consume, manage, publish, subscribe},
 };
+use kv_common::text::arguments_have_controls;
 use output::{Output, exit::Exit};
 
 fn main() -> std::process::ExitCode {

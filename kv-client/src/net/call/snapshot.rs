@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use kv_common::backoff;
 use kv_core::{
     error::ErrorKind as CoreKind,
     range::KeyRange,
@@ -89,7 +90,7 @@ impl Cluster {
         request: v1::op::Operation,
         deadline: Instant,
     ) -> Result<Option<v1::result::Result>> {
-        let mut backoff = BACKOFF_MIN;
+        let mut retries = 0;
         loop {
             // An attempt can last until the deadline, so checking the runtime only after a failure would be too late.
             self.check_runtime();
@@ -99,12 +100,12 @@ impl Cluster {
                 Err(error) => error,
             };
 
-            let wait = backoff.mul_f64(0.5 + fastrand::f64() / 2.0).max(error.retry_after().unwrap_or_default());
+            let wait = backoff(BACKOFF_MIN..=BACKOFF_MAX, retries).max(error.retry_after().unwrap_or_default());
             if !error.is_transient() || wait >= deadline.saturating_duration_since(Instant::now()) {
                 return Err(error.with_outcome(Outcome::NotApplied));
             }
             sleep(wait).await;
-            backoff = (2 * backoff).min(BACKOFF_MAX);
+            retries += 1;
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use kv_common::text::pasted;
 use kv_proto::{AUTHORIZATION, USER};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
@@ -12,7 +13,6 @@ use super::settings::Settings;
 use crate::{
     model::error::{Error, ErrorKind, Result},
     net::transport::host_of,
-    text::pasted,
 };
 
 /// The environment variable from which the token is read if the client uses TLS and no token is configured.

@@ -128,7 +128,7 @@ impl Dialer {
     /// Opens a channel to a node of this cluster. The channel never reconnects, so it can't end up connected to a
     /// different cluster. Backups need this guarantee, because a replacement cluster may be started at the same
     /// addresses during an outage.
-    #[cfg(any(feature = "backup", feature = "cli"))]
+    #[cfg(feature = "backup")]
     pub(crate) async fn cluster_bound_channel(&self, address: &str) -> Result<Channel, NotConnected> {
         let channel = self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::No).await?;
         match self.check_cluster(&channel).await? {

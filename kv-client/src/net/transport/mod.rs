@@ -154,7 +154,7 @@ pub async fn connect_plain(endpoint: Endpoint) -> Result<Channel, NotConnected> 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reconnect {
     Yes,
-    #[cfg(any(feature = "backup", feature = "cli"))]
+    #[cfg(feature = "backup")]
     No,
 }
 

@@ -4,6 +4,7 @@
 
 use std::{fmt, fs::File, io::Read, path::Path, sync::Arc};
 
+use kv_common::text::{self, shown_path};
 use rustls::{
     RootCertStore,
     pki_types::{
@@ -12,8 +13,6 @@ use rustls::{
     },
     sign::CertifiedKey,
 };
-
-use crate::text::{self, shown_path};
 
 /// Maximum size of a PEM file. For comparison, a bundle of all public certificate authorities is about 200 KiB.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;

@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
+use kv_common::backoff;
 use kv_core::{
     types::NodeId,
     watch::{News, Start, WatchToken},
@@ -194,7 +195,7 @@ impl Follower {
             }
 
             let has_no_node = std::mem::take(&mut self.failures.tried).is_empty();
-            sleep((INITIAL_BACKOFF * (1 << self.failures.rounds.min(5))).mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            sleep(backoff(INITIAL_BACKOFF..=32 * INITIAL_BACKOFF, self.failures.rounds)).await;
             self.failures.rounds = self.failures.rounds.saturating_add(1);
             if has_no_node {
                 self.record_failure(Error::not_applied(

@@ -11,13 +11,13 @@ pub mod words;
 use std::{path::PathBuf, time::Duration};
 
 use clap::ArgMatches;
+use kv_common::text::pasted::check_path;
 
-pub use crate::text::{millis, shown, ttl};
 use crate::{
     api::operations::watch::Event,
     model::types::{KeyEntry, Revision},
-    text::pasted::check_path,
 };
+pub use kv_common::text::{millis, shown, ttl};
 
 /// Maximum width of the key column, in characters. A longer key only shifts the rest of its own row.
 const KEY_COLUMN_MAX: usize = 48;

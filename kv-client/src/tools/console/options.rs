@@ -2,10 +2,11 @@
 
 use std::{ffi::OsString, time::Duration};
 
+use kv_common::text;
+
 use crate::{
     api::{client::Client, operations::scan},
     model::{error::Result, keys::Keys, types::Revision, watch_token::WatchToken},
-    text,
 };
 
 /// A range of keys in byte order.

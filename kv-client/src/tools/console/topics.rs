@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use kv_common::text;
+
 use super::{shown, time_left};
 use crate::{
     admin::format::{count, size},
     api::topics::{Message, Published, Received, Start, TopicOptions, TopicStatus, WhenFull},
-    text,
     tools::topic_text::{Limit, age_limit, backoff, number_limit, size_limit, when_full, when_full_name},
 };
 

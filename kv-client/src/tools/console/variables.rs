@@ -7,8 +7,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
     parser::ValueSource,
 };
-
-use crate::text::{pasted::bare, shown};
+use kv_common::text::{pasted::bare, shown};
 
 /// Parses a command line together with the variables of its options. An empty variable counts as unset.
 ///

@@ -67,7 +67,9 @@ fn no_line_waits_for_later_input() {
     assert_eq!(json(&subscriber.line())["event"], "started");
 
     let wide = |text| utf16(text, u16::to_le_bytes);
-    for parts in [["a\n", "b\n"].map(Vec::from), ["a\r\n", "b\r\n"].map(Vec::from), ["\u{feff}a\r\n", "b\r\nc"].map(wide)] {
+    for parts in
+        [["a\n", "b\n"].map(Vec::from), ["a\r\n", "b\r\n"].map(Vec::from), ["\u{feff}a\r\n", "b\r\nc"].map(wide)]
+    {
         let mut publisher = cluster.spawn("publish t", None);
         for (part, value) in parts.iter().zip(["a", "b"]) {
             publisher.child.stdin.as_mut().unwrap().write_all(part).unwrap();

@@ -6,8 +6,8 @@
 use std::fmt;
 
 use crate::model::{
-    error::{Cause, Error},
     codec::{CodecError, Reader, put_bytes, put_u8, put_u128, put_varint},
+    error::{Cause, Error},
     level::Level,
     policy::PolicyChange,
     shard_map::{

@@ -7,6 +7,7 @@ use axum::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use kv_common::json_bytes::Rule;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
 /// A key-value entry to serialize as JSON, in a listing or a watch event.
@@ -21,12 +22,9 @@ pub(super) struct Entry<'a> {
 impl Serialize for Entry<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        for (name, name64, bytes) in [("key", "key64", Some(self.key)), ("value", "value64", self.value)] {
-            match bytes.map(|bytes| str::from_utf8(bytes).map_err(|_| STANDARD.encode(bytes))) {
-                Some(Ok(text)) => map.serialize_entry(name, text)?,
-                Some(Err(encoded)) => map.serialize_entry(name64, &encoded)?,
-                None => {}
-            }
+        for (name, bytes) in [("key", self.key)].into_iter().chain(self.value.map(|value| ("value", value))) {
+            let (name, text) = Rule::Utf8OrBase64.field(name, bytes);
+            map.serialize_entry(&name, &text)?;
         }
         map.serialize_entry("revision", &self.revision)?;
         if let Some(ttl_ms) = self.ttl_ms {

@@ -90,7 +90,7 @@ impl Query {
 
     /// Parses a duration parameter, which must be greater than 0 and at most `longest`.
     pub(super) fn duration(&self, name: &str, longest: Duration) -> Result<Option<Duration>, Error> {
-        self.read(name, |text| match kv_client::text::duration(text)? {
+        self.read(name, |text| match kv_common::text::duration(text)? {
             time if time.is_zero() || time > longest => {
                 Err(format!("it must be above 0 and at most {}", humantime::format_duration(longest)))
             }
@@ -106,7 +106,7 @@ impl Query {
             ("stale", _) => Ok((v1::Consistency::Stale, 0)),
             ("snapshot", _) => Ok((v1::Consistency::Snapshot, 0)),
             (_, Some(age)) => {
-                let age_ms = kv_client::text::duration(age)?.as_millis();
+                let age_ms = kv_common::text::duration(age)?.as_millis();
                 Ok((v1::Consistency::Bounded, u64::try_from(age_ms).unwrap_or(u64::MAX)))
             }
             _ => Err(format!(
@@ -182,7 +182,7 @@ impl Query {
 
 /// Parses a TTL and returns it in milliseconds, rounded up.
 pub(super) fn ttl_millis(text: &str) -> Result<u64, String> {
-    let millis = kv_client::text::duration(text)?.as_nanos().div_ceil(1_000_000);
+    let millis = kv_common::text::duration(text)?.as_nanos().div_ceil(1_000_000);
     Ttl::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
         .map(Ttl::millis)
         .map_err(|error| error.message().to_owned())

@@ -18,9 +18,12 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use kv_client::{
     Client,
-    text::{self, millis},
     topic_text::{TopicJson, age_limit, backoff, number_limit, size_limit, time_ms, when_full},
     topics::{BATCH_MAX, Delivery, DeliveryId, Message, Received, Start, TopicOptions, Verdict},
+};
+use kv_common::{
+    json_bytes::Rule,
+    text::{self, millis},
 };
 use kv_core::{
     topic::{ID_BYTES_MAX, Name, TOPICS, Tuning},
@@ -246,12 +249,9 @@ fn ids_in(body: &[u8]) -> Result<Vec<DeliveryId>, Problem> {
 fn as_json(message: &Message) -> Value {
     let mut object =
         json!({ "partition": message.partition, "offset": message.offset, "time_ms": time_ms(message.time) });
-    let is_plain = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
     for (name, bytes) in message.key.iter().map(|key| ("key", key)).chain([("value", &message.value)]) {
-        match str::from_utf8(bytes).ok().filter(is_plain) {
-            Some(text) => object[name] = json!(text),
-            None => object[format!("{name}64")] = json!(STANDARD.encode(bytes)),
-        }
+        let (name, text) = Rule::PlainOrBase64.field(name, bytes);
+        object[&*name] = json!(text);
     }
     object
 }

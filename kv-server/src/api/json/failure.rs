@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use kv_client::{ErrorKind, Outcome, text::millis};
+use kv_client::{ErrorKind, Outcome};
+use kv_common::text::millis;
 use serde_json::Value;
 
 use super::object::Object;

@@ -3,10 +3,10 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kv_client::{
     KeyEntry,
-    text::millis,
     topic_text::time_ms,
     topics::{Message, Published},
 };
+use kv_common::{json_bytes::Rule, text::millis};
 use serde_json::{Map, Value};
 
 /// A builder for a JSON object.
@@ -36,11 +36,8 @@ impl Object {
     /// since JSON needs up to six bytes to escape each of those.
     pub(crate) fn bytes(self, name: &str, bytes: Option<&[u8]>) -> Self {
         let Some(bytes) = bytes else { return self };
-        let is_plain = bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());
-        match str::from_utf8(bytes) {
-            Ok(text) if is_plain => self.with(name, text),
-            _ => self.with(&format!("{name}64"), STANDARD.encode(bytes)),
-        }
+        let (name, text) = Rule::PlainOrBase64.field(name, bytes);
+        self.with(&name, text)
     }
 
     pub(crate) fn of_entry(entry: &KeyEntry, keys_only: bool) -> Self {

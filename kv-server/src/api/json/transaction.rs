@@ -4,7 +4,8 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use bytes::Bytes;
-use kv_client::{Committed, Entry, Revision, Transaction, text, topics::Topic};
+use kv_client::{Committed, Entry, Revision, Transaction, topics::Topic};
+use kv_common::text;
 use kv_core::{counter::Bounds, types::Key};
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_server::{
     Failure, Trouble,
     tls::{Authority, Issued},

@@ -24,11 +24,9 @@ use std::{
 };
 
 use clap::{CommandFactory, FromArgMatches};
-use kv_client::{
-    console::variables,
-    text::{arguments_have_controls, shown_lines},
-};
+use kv_client::console::variables;
 // This crate has no code. It only gives the dependencies the features that all of kv's builds share.
+use kv_common::text::{arguments_have_controls, shown_lines};
 use kv_features as _;
 use kv_server::{Failure, Trouble};
 

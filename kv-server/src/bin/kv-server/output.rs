@@ -24,7 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kv_client::text::shown_lines;
+use kv_common::{backoff, text::shown_lines};
 use kv_server::Server;
 use tokio::sync::Notify;
 
@@ -293,19 +293,19 @@ impl<W: Write> Writer<W> {
     /// Writes all of `text`. On failure, returns the number of bytes that were written.
     fn write_all(&mut self, text: &[u8]) -> Result<(), usize> {
         let mut flushed = 0;
-        let mut backoff = Duration::from_millis(1);
+        let mut retries = 0;
         while flushed < text.len() {
             match self.stream.write(&text[flushed..]) {
                 Ok(0) => return Err(flushed),
                 Ok(bytes) => {
                     flushed += bytes;
-                    backoff = Duration::from_millis(1);
+                    retries = 0;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // Another process may have made the stream non-blocking.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    thread::sleep(backoff);
-                    backoff = (2 * backoff).min(BACKOFF_MAX);
+                    thread::sleep(backoff(Duration::from_millis(1)..=BACKOFF_MAX, retries));
+                    retries = retries.saturating_add(1);
                 }
                 Err(_) => return Err(flushed),
             }

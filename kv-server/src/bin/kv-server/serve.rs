@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_server::{
     Config, Ending, Failure, Host, Server, Trouble,
     tls::{ClientCertificates, TlsMode},

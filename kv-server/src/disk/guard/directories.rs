@@ -14,7 +14,7 @@ use std::{
     sync::Mutex,
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use rustix::fs::OFlags;
 
 use crate::{

@@ -47,7 +47,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     disk::{DiskError, DiskErrorKind, LogDisk},
     log::LogSettings,

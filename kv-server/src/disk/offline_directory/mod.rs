@@ -9,7 +9,7 @@ use std::{
     time::SystemTime,
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     bootstrap::{Admittance, BootstrapRecord, IDENTITY_PATH, StoredIdentity},
     disk::{DiskError, DiskErrorKind, LogDisk},

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     bootstrap::IDENTITY_PATH,
     disk::{DiskError, DiskErrorKind},

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 
 const PREFIX: &str = "sled-indexes-";
 

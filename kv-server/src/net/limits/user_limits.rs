@@ -10,9 +10,15 @@ use std::{
     time::Duration,
 };
 
-use kv_core::{error::{Cause, Error}, users::Limits};
+use kv_core::{
+    error::{Cause, Error},
+    users::Limits,
+};
 
-use crate::{net::admission::ConnectionState, support::{locks::lock, rate_bucket::RateBucket}};
+use crate::{
+    net::admission::ConnectionState,
+    support::{locks::lock, rate_bucket::RateBucket},
+};
 
 /// A user can use this much time's worth of each rate in one go.
 const BURST: Duration = Duration::from_secs(1);
@@ -36,7 +42,8 @@ pub(crate) struct UserRateLimiter {
 
 impl UserRateLimiter {
     pub(crate) fn new(limits: Limits) -> Self {
-        let [operations, bytes] = [limits.operations, limits.bytes].map(|limit| (limit > 0).then(|| RateBucket::new(limit as usize, BURST)));
+        let [operations, bytes] =
+            [limits.operations, limits.bytes].map(|limit| (limit > 0).then(|| RateBucket::new(limit as usize, BURST)));
         Self { limits, operations, bytes, connections: Mutex::default() }
     }
 

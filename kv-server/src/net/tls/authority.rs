@@ -10,10 +10,8 @@ use std::{
     time::SystemTime,
 };
 
-use kv_client::{
-    text::{pasted::check_path, shown_path},
-    transport::pem::Pem,
-};
+use kv_client::transport::pem::Pem;
+use kv_common::text::{pasted::check_path, shown_path};
 use kv_core::users::{NAME_BYTES_MAX, is_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,

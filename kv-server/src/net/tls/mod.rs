@@ -14,7 +14,8 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use kv_client::{text::shown_path, transport::names};
+use kv_client::transport::names;
+use kv_common::text::shown_path;
 use prometheus::Gauge;
 use tokio::{task::spawn_blocking, time::sleep};
 

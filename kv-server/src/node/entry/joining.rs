@@ -47,7 +47,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// log.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-
 /// Drives this node's side of joining an existing cluster, and persists its state in the node's data directory.
 pub(crate) struct JoinDriver {
     directory: DataDirectory,

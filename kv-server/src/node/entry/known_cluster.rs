@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     bootstrap::BootstrapRecord,
     identity::{Refusal, load_map},

@@ -11,7 +11,7 @@ pub(crate) mod known_cluster;
 
 use std::sync::Arc;
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     bootstrap::{Admittance, BootstrapMessage},
     shard_map::NodeDescription,

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::io::Input;
 use rustix::fs::StatVfs;
 use tokio::{

@@ -6,7 +6,10 @@ use super::{
     Hub,
     account::{Account, Charge},
 };
-use crate::{sockets::protocol::failure::{Failure, Result}, support::rate_bucket::RateBucket};
+use crate::{
+    sockets::protocol::failure::{Failure, Result},
+    support::rate_bucket::RateBucket,
+};
 
 /// The burst allowance of a rate limiter: this much time's worth of its rate can be used in one go.
 pub(crate) const BURST: Duration = Duration::from_secs(2);

@@ -6,7 +6,8 @@
 use std::{rc::Rc, time::Duration};
 
 use futures_util::future::LocalBoxFuture;
-use kv_client::{DEADLINE_DEFAULT, ErrorKind, Outcome, text};
+use kv_client::{DEADLINE_DEFAULT, ErrorKind, Outcome};
+use kv_common::text;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 

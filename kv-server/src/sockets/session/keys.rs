@@ -2,9 +2,8 @@
 
 use std::{rc::Rc, time::Duration};
 
-use kv_client::{
-    Client, Consistency, Durability, Keys, Outcome, Receipt, Revision, WatchToken, text, topic_text::age_limit,
-};
+use kv_client::{Client, Consistency, Durability, Keys, Outcome, Receipt, Revision, WatchToken, topic_text::age_limit};
+use kv_common::text;
 use kv_core::watch;
 use serde_json::Value;
 

@@ -10,9 +10,10 @@ use std::{
 
 use futures_util::future::join_all;
 use kv_client::{
-    ErrorKind, Outcome, text,
+    ErrorKind, Outcome,
     topics::{Publish, Published, Topic},
 };
+use kv_common::text;
 use kv_core::topic::ID_BYTES_MAX;
 use ring::digest::{Digest, SHA256, digest};
 use serde_json::Value;

@@ -3,10 +3,11 @@
 use std::{rc::Rc, time::Duration};
 
 use kv_client::{
-    Outcome, text,
+    Outcome,
     topic_text::{TopicJson, age_limit, backoff, number_limit, size_limit, when_full},
     topics::{BATCH_MAX, Start, TopicOptions},
 };
+use kv_common::text;
 use kv_core::topic::PARTITIONS_MAX;
 use serde_json::{Value, json};
 

@@ -29,6 +29,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use kv_common::json_bytes::Rule;
 use kv_core::{
     codec::hex,
     error::{Error, ErrorKind, Outcome},
@@ -131,10 +132,9 @@ impl Record {
         let mut object =
             json!({ "time": time.to_string(), "user": user, "from": from, "what": what, "outcome": self.outcome });
         for (name, key) in [("key", key), ("to", to)] {
-            match key.as_deref().map(|key| (key, std::str::from_utf8(key))) {
-                Some((_, Ok(text))) if !text.contains(char::is_control) => object[name] = json!(text),
-                Some((key, _)) => object[format!("{name}_hex")] = json!(hex(key)),
-                None => {}
+            if let Some(key) = key {
+                let (name, text) = Rule::PrintableOrHex.field(name, key);
+                object[&*name] = json!(text);
             }
         }
         if !self.reason.is_empty() {

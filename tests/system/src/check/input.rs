@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use kv_client::text;
+use kv_common::text;
 use kv_judge::history::{History, ReadError, jepsen::JepsenHistory, run::Run};
 
 /// Maximum size of a history that isn't in JSON Lines format, in bytes. Such files are read into memory in full.

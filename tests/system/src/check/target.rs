@@ -10,10 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::{
-    Client, ClientBuilder, TOKEN_VARIABLE,
-    text::{self, pasted},
-};
+use kv_client::{Client, ClientBuilder, TOKEN_VARIABLE};
+use kv_common::text::{self, pasted};
 use serde::{Deserialize, de::DeserializeOwned};
 
 /// The contents of the contexts file that `kv context` writes.

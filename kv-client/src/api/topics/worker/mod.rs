@@ -388,7 +388,7 @@ impl fmt::Display for Trouble<'_> {
             Self::Lost(delivery) => (delivery, "its visibility timeout expired, and the group has taken it back"),
             Self::Unsettled(delivery) => (delivery, "it may be redelivered after its visibility timeout"),
         };
-        let what = crate::text::shown_lines(what);
+        let what = kv_common::text::shown_lines(what);
         write!(f, "partition {}, offset {}, attempt {}: {what}", delivery.partition, delivery.offset, delivery.attempts)
     }
 }

@@ -3,8 +3,9 @@
 
 use std::{ffi::OsString, ops::RangeInclusive};
 
-pub(crate) use kv_client::text::{duration, size};
-use kv_client::{NodeId, ShardId, text::exact_size};
+use kv_client::{NodeId, ShardId};
+use kv_common::text::exact_size;
+pub(crate) use kv_common::text::{duration, size};
 
 /// Prefixes accepted before a node id on the command line, as in `node2` or `n2`. They are ordered longest first.
 const NODE: [&str; 3] = ["nodes", "node", "n"];

@@ -7,7 +7,7 @@ use clap::{
     Arg, Command, ValueEnum,
     builder::{EnumValueParser, PossibleValue, TypedValueParser},
 };
-use kv_client::text::pasted;
+use kv_common::text::pasted;
 
 use super::typed;
 use crate::output::Format;

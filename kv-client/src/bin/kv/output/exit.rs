@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use kv_client::{Error, ErrorKind, Outcome, text::shown_lines};
+use kv_client::{Error, ErrorKind, Outcome};
+use kv_common::text::shown_lines;
 
 /// Advice to print when the cluster may have issued a new authentication token that the user never received.
 pub(crate) const LOST_TOKEN: &str =

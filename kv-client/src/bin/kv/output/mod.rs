@@ -13,6 +13,7 @@ use std::{
 
 use comfy_table::{Table, presets};
 pub(crate) use kv_client::console::shown;
+use kv_common::json_bytes::Rule;
 use memchr::{memchr, memchr2};
 use serde_json::{Value, json};
 
@@ -159,10 +160,8 @@ pub(crate) fn bytes(bytes: u64) -> String {
 /// Adds `bytes` to a JSON object: as a string in the field `name` if they are valid UTF-8, and otherwise hex-encoded in
 /// `{name}_hex`.
 pub(crate) fn json_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object[name] = json!(text),
-        Err(_) => object[format!("{name}_hex")] = json!(kv_core::codec::hex(bytes)),
-    }
+    let (name, text) = Rule::Utf8OrHex.field(name, bytes);
+    object[&*name] = json!(text);
 }
 
 /// Appends `object` to `text` as one line of JSON. Escapes all control characters, including those that JSON allows but

@@ -2,6 +2,7 @@
 
 use std::{io, os::fd::AsFd, time::Duration};
 
+use kv_common::backoff;
 use rustix::fs::{FileType, fstat};
 use tokio::{io::Interest, net::unix::pipe::Sender, time::timeout};
 
@@ -39,14 +40,15 @@ impl Pipe {
 
     /// Waits until the reader has consumed everything written to the pipe. Fails if the reader closes the pipe first.
     pub(crate) async fn drained(&self) -> Result<(), Exit> {
-        let mut pause = Duration::from_millis(1);
+        let mut polls = 0;
         let mut is_closed = false;
         while self.0.as_ref().is_some_and(|pipe| rustix::io::ioctl_fionread(pipe).is_ok_and(|bytes| bytes > 0)) {
             if is_closed {
                 return Err(Exit::OutputClosed);
             }
-            is_closed = timeout(pause, self.closed()).await.is_ok();
-            pause = (2 * pause).min(POLL_INTERVAL_MAX);
+            is_closed =
+                timeout(backoff(Duration::from_millis(1)..=POLL_INTERVAL_MAX, polls), self.closed()).await.is_ok();
+            polls = polls.saturating_add(1);
         }
         Ok(())
     }

@@ -195,7 +195,9 @@ impl Attempt {
             // This includes `Nothing`: if the caller reports no result after a send, the attempt's outcome is unknown.
             (failure, Some(sent)) => self.failed(router, sent, failure, now, random),
         };
-        if let Some(node) = asked.filter(|node| self.resends.kind == OperationKind::ReadAnywhere && self.tried.contains(node)) {
+        if let Some(node) =
+            asked.filter(|node| self.resends.kind == OperationKind::ReadAnywhere && self.tried.contains(node))
+        {
             router.read_failed_at(node, now);
         }
 
@@ -308,7 +310,9 @@ impl Attempt {
                 Reaction::Wait { micros_min: micros(error) }
             }
             // A new session can't deduplicate earlier attempts, so it could apply an uncertain write twice.
-            Remedy::NewSession if self.resends.kind == OperationKind::SessionWrite && !self.resends.may_have_applied => {
+            Remedy::NewSession
+                if self.resends.kind == OperationKind::SessionWrite && !self.resends.may_have_applied =>
+            {
                 point!(SessionRenewed);
                 Reaction::Renew
             }

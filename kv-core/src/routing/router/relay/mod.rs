@@ -22,7 +22,8 @@ use crate::{
         types::{NodeId, Time},
     },
     routing::router::{
-        OperationKind, RESPONSE_TIMEOUT_MICROS_MIN, Remedy, SILENCE_TIMEOUT_MICROS, attempt::leaderless_backoff_micros, resends::Resends,
+        OperationKind, RESPONSE_TIMEOUT_MICROS_MIN, Remedy, SILENCE_TIMEOUT_MICROS, attempt::leaderless_backoff_micros,
+        resends::Resends,
     },
 };
 

@@ -10,8 +10,8 @@ use askama::Template;
 use kv_client::{
     ReplicaStatus, ShardStatus,
     admin::{Node, Shard, Standing, doctor::quantile, format},
-    text::shown,
 };
+use kv_common::text::shown;
 use kv_core::{
     error::Error,
     types::{NodeId, ShardId},

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use clap::Args;
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_server::Failure;
 
 use super::keys::{Keys, config_error};
@@ -17,7 +17,7 @@ pub(super) fn read(path: &Path) -> Result<Keys, Failure> {
 }
 
 pub(super) fn parse_bytes(bytes: &[u8]) -> Result<Keys, String> {
-    parse(&kv_client::text::decode(bytes)?)
+    parse(&kv_common::text::decode(bytes)?)
 }
 
 pub(super) fn parse(text: &str) -> Result<Keys, String> {
@@ -54,7 +54,7 @@ fn describe(text: &str, error: &toml::de::Error) -> String {
     let hint = hint.or_else(|| {
         let (_, value) = line.split_once('=')?;
         let value = value.split('#').next()?.trim();
-        let is_bare_size = value.ends_with(['B', 'b']) && kv_client::text::size(value).is_ok();
+        let is_bare_size = value.ends_with(['B', 'b']) && kv_common::text::size(value).is_ok();
         is_bare_size.then(|| format!("; a size with a unit needs quotes: \"{value}\""))
     });
     format!("{}{}", error.to_string().trim_end(), hint.unwrap_or_default())

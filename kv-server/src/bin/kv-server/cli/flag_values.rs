@@ -1,7 +1,8 @@
 //! Lenient parsers for typed or pasted values, shared by flags, environment variables and the configuration file.
 
-use kv_client::text::{NotSize, size_as};
-pub(super) use kv_client::text::{
+use kv_common::text::{NotSize, size_as};
+
+pub(super) use kv_common::text::{
     number,
     pasted::{path, text, word},
     whole_millis,

@@ -106,24 +106,24 @@ pub(crate) struct Recover {
     pub(crate) from_checkpoints: bool,
     /// Confirm without a prompt that these nodes are lost, for example 2,3. They must match the nodes that this command
     /// lists when run without --apply.
-    #[arg(long, value_delimiter = ',', value_name = "IDS", value_parser = kv_client::text::number::<u64>)]
+    #[arg(long, value_delimiter = ',', value_name = "IDS", value_parser = kv_common::text::number::<u64>)]
     pub(crate) lost_nodes: Vec<u64>,
     /// Confirm without a prompt that this many shards have no surviving replica. These shards restart empty.
-    #[arg(long, value_name = "COUNT", value_parser = kv_client::text::number::<usize>)]
+    #[arg(long, value_name = "COUNT", value_parser = kv_common::text::number::<usize>)]
     pub(crate) empty_shards: Option<usize>,
     /// Start new revisions and fencing tokens at this number or higher. This is required if the data's revisions are
     /// ahead of this machine's clock.
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<u64>)]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<u64>)]
     pub(crate) min_revision: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
     /// Number of nodes in the cluster.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = kv_client::text::number_within::<u64>(1..=9))]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = kv_common::text::number_within::<u64>(1..=9))]
     pub(crate) nodes: u64,
     /// Number of shards in the cluster.
-    #[arg(long, value_name = "N", default_value_t = 12, value_parser = kv_client::text::number::<u32>)]
+    #[arg(long, value_name = "N", default_value_t = 12, value_parser = kv_common::text::number::<u32>)]
     pub(crate) shards: u32,
     /// Keep the data in this directory. If omitted, the data is deleted on exit.
     #[arg(long, value_name = "DIR")]

@@ -4,7 +4,7 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use clap::{Arg, Args, Command};
-use kv_client::text::{duration, number_within};
+use kv_common::text::{duration, number_within};
 use kv_server::sockets::Settings;
 
 use super::flag_values;

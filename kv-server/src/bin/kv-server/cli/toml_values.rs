@@ -1,6 +1,6 @@
 //! Deserializers that parse configuration file values as leniently as flag values.
 
-use kv_client::text::NotSize;
+use kv_common::text::NotSize;
 use serde::{
     Deserialize, Deserializer,
     de::{DeserializeOwned, Error},

@@ -18,8 +18,8 @@ use kv_client::{
         statement::{self, Statement},
         words,
     },
-    text,
 };
+use kv_common::text;
 use tokio::time::{Instant, timeout_at};
 
 use super::{status, topics::Topics};

@@ -14,7 +14,7 @@ mod topics;
 
 use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_server::{Config, Failure, Trouble, testing::TestCluster};
 use rustyline::{DefaultEditor, ExternalPrinter, error::ReadlineError};
 use tokio::{

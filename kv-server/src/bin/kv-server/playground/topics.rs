@@ -35,7 +35,7 @@ pub(super) enum Topics {
         #[arg(long)]
         key: Option<OsString>,
         /// Delay delivery of the message by this long
-        #[arg(long, value_name = "DURATION", value_parser = kv_client::text::duration)]
+        #[arg(long, value_name = "DURATION", value_parser = kv_common::text::duration)]
         delay: Option<Duration>,
     },
     /// Print a topic's messages until `unwatch`

@@ -14,7 +14,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{recovery::Left, shard_map::Standing, types::NodeId, users::USERS_PATH};
 use kv_server::{
     Failure, Trouble,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use kv_core::{
     identity::MAP_PATH,
     recovery::{Left, Recovery},

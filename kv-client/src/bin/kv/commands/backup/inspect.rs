@@ -4,14 +4,16 @@
 use std::ffi::OsString;
 
 use futures_util::TryStreamExt;
-use kv_client::console::options::Range;
+use kv_client::{
+    backup::{At, Verified},
+    console::options::Range,
+};
 
 use super::{
     name,
     session::{ReadOptions, Session, exit_with_state},
 };
 use crate::{
-    backup::{At, Verified},
     commands::data::{keys::write_entry, scan::List},
     output::{Output, exit::Exit},
 };

@@ -9,12 +9,14 @@ mod take;
 pub(crate) mod undo;
 mod verify;
 
-use kv_client::admin::format::size;
+use kv_client::{
+    admin::format::size,
+    backup::{Backup, Error},
+};
 use serde_json::{Value, json};
 
 use self::session::{Session, StoreTimeout, URLS, exit_with_state};
 use crate::{
-    backup::{Backup, Error},
     options::Common,
     output::{Format, Output, exit::Exit, table},
 };

@@ -10,7 +10,6 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use kv_client::{ErrorKind, text};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -18,11 +17,15 @@ use super::{
     take::{NO_BACKUP_MESSAGE, check_pruned, print_result},
 };
 use crate::{
-    backup::{BackupOptions, Error, Store, Taken},
     options::Common,
     output::{Output, exit::Exit},
     signals,
 };
+use kv_client::{
+    ErrorKind,
+    backup::{BackupOptions, Error, Store, Taken},
+};
+use kv_common::text;
 
 /// Maximum time between prunes during periodic backups. Pruning lists every file and reads every manifest, so most runs
 /// skip it.

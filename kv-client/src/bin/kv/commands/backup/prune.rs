@@ -3,17 +3,17 @@
 
 use std::num::NonZeroUsize;
 
-use kv_client::admin::format::{count, size};
+use kv_client::{
+    admin::format::{count, size},
+    backup::{At, Pruned, Retention},
+};
 use serde_json::json;
 
 use super::{
     as_json, name,
     session::{Session, exit_with_state},
 };
-use crate::{
-    backup::{At, Pruned, Retention},
-    output::{Format, Output, exit::Exit},
-};
+use crate::output::{Format, Output, exit::Exit};
 
 const REMAINING_INTACT_MESSAGE: &str = "The remaining backups are intact.";
 
@@ -33,19 +33,19 @@ retries the backup once.";
 #[derive(Debug, clap::Args)]
 pub(super) struct Rules {
     /// Keep each cluster's newest N backups, and remove any backup that no --keep option retains
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<NonZeroUsize>)]
     keep: Option<NonZeroUsize>,
     /// Keep the last backup of each hour, for the last N hours that have a backup
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<NonZeroUsize>)]
     keep_hourly: Option<NonZeroUsize>,
     /// Keep the last backup of each day (UTC), for the last N days that have a backup
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<NonZeroUsize>)]
     keep_daily: Option<NonZeroUsize>,
     /// Keep the last backup of each week, for the last N weeks that have a backup
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<NonZeroUsize>)]
     keep_weekly: Option<NonZeroUsize>,
     /// Keep the last backup of each month, for the last N months that have a backup
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<NonZeroUsize>)]
     keep_monthly: Option<NonZeroUsize>,
 }
 

@@ -5,7 +5,12 @@ use std::{
     io::{self, IsTerminal},
 };
 
-use kv_client::{Client, console::counted, import::parse_added_prefix};
+use kv_client::{
+    Client,
+    backup::{At, Backup, Error, Plan, Preview, Selection, Store, Verified, cancel_restore, check_restore},
+    console::counted,
+    import::parse_added_prefix,
+};
 use serde_json::json;
 
 use super::{
@@ -13,7 +18,6 @@ use super::{
     session::{ReadOptions, Session, StoreTimeout, URLS, exit_with_state},
 };
 use crate::{
-    backup::{At, Backup, Error, Plan, Preview, Selection, Store, Verified, cancel_restore, check_restore},
     input,
     options::Common,
     output::{Format, Output, exit::Exit, progress, shown},
@@ -69,7 +73,7 @@ pub(crate) struct Restore {
     with_users: bool,
     /// Start new revisions and fencing tokens at this number or higher, in a full restore or one from another cluster.
     /// This is required if the backup's revisions are ahead of this machine's clock
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<u64>, conflicts_with = "cancel")]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<u64>, conflicts_with = "cancel")]
     min_revision: Option<u64>,
     /// Overwrite keys and add users without asking for confirmation
     #[arg(long)]

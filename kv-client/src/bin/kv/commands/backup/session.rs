@@ -11,16 +11,19 @@ use std::{
 
 use futures_util::FutureExt;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use kv_client::{admin::format::size, text};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    backup::{Error, JOBS_DEFAULT, Progress, Store, StoreOptions},
     input,
     options::typed,
     output::{exit::Exit, log},
     signals,
 };
+use kv_client::{
+    admin::format::size,
+    backup::{Error, JOBS_DEFAULT, Progress, Store, StoreOptions},
+};
+use kv_common::text;
 
 pub(super) const URLS: &str = "\
 URL is a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. An object store takes its settings from \

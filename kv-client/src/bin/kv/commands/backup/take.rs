@@ -2,7 +2,10 @@
 
 use std::{path::Path, time::Duration};
 
-use kv_client::admin::format::size;
+use kv_client::{
+    admin::format::size,
+    backup::{BYTES_PER_SECOND_DEFAULT, BackupOptions, Retention, Store, Taken},
+};
 use serde_json::json;
 
 use super::{
@@ -12,7 +15,6 @@ use super::{
     session::{Session, exit_with_state},
 };
 use crate::{
-    backup::{BYTES_PER_SECOND_DEFAULT, BackupOptions, Retention, Store, Taken},
     options::{Common, typed},
     output::{Format, Output, exit::Exit, log},
 };

@@ -7,7 +7,12 @@ use std::{
     time::SystemTime,
 };
 
-use kv_client::{Client, admin::format::span, console::counted};
+use kv_client::{
+    Client,
+    admin::format::span,
+    backup::{At, ChangeKind, Error, Store, Undo, UndoReport, Verdict, Window, WindowEnd},
+    console::counted,
+};
 use serde_json::json;
 
 use super::{
@@ -16,7 +21,6 @@ use super::{
     time,
 };
 use crate::{
-    backup::{At, ChangeKind, Error, Store, Undo, UndoReport, Verdict, Window, WindowEnd},
     input,
     options::Common,
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},

@@ -1,16 +1,16 @@
 //! `backup verify`: checks that backups are intact.
 
-use kv_client::console::counted;
+use kv_client::{
+    backup::{At, Backup, Error, Store},
+    console::counted,
+};
 use serde_json::json;
 
 use super::{
     name, report_errors,
     session::{ReadOptions, Session, exit_with_state},
 };
-use crate::{
-    backup::{At, Backup, Error, Store},
-    output::{Format, Output, exit::Exit},
-};
+use crate::output::{Format, Output, exit::Exit};
 
 const CORRUPTION_ADVICE: &str = "Take a new backup now: it uploads the corrupt files again.";
 

@@ -16,14 +16,14 @@ pub(crate) struct Options {
     #[arg(long, default_value = "put=50,get=50")]
     pub(crate) mix: Mix,
     /// Number of operations in flight; with --rate, the maximum number
-    #[arg(long, default_value_t = 64, value_parser = kv_client::text::number_within::<u32>(1..=65_536))]
+    #[arg(long, default_value_t = 64, value_parser = kv_common::text::number_within::<u32>(1..=65_536))]
     pub(crate) out: u32,
     /// Operations per second, scheduled at even intervals; latency is measured from each scheduled start. Without this
     /// option, each caller sends its next operation as soon as the previous one completes
     #[arg(long, value_name = "PER_SECOND", value_parser = rate)]
     pub(crate) rate: Option<f64>,
     /// Number of distinct keys
-    #[arg(long, default_value_t = 10_000, value_parser = kv_client::text::positive)]
+    #[arg(long, default_value_t = 10_000, value_parser = kv_common::text::positive)]
     pub(crate) keys: u64,
     /// Size of each key, in bytes or with a unit as in 1KiB
     #[arg(long, default_value_t = 16, value_name = "SIZE", value_parser = typed::size_within(1..=4_096))]
@@ -39,7 +39,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 100, value_name = "SIZE", value_parser = typed::size_within(0..=1_048_576))]
     pub(crate) value_bytes: u32,
     /// Number of connections to each node; the load is spread across them
-    #[arg(long, default_value_t = 1, value_parser = kv_client::text::number_within::<u32>(1..=1_024))]
+    #[arg(long, default_value_t = 1, value_parser = kv_common::text::number_within::<u32>(1..=1_024))]
     pub(crate) connections: u32,
     /// How long to run before measuring; ignored with --count
     #[arg(long, default_value = "1s", value_parser = typed::duration)]
@@ -48,10 +48,10 @@ pub(crate) struct Options {
     #[arg(long, default_value = "10s", value_parser = typed::duration, conflicts_with = "count")]
     pub(crate) duration: Duration,
     /// Number of measurements to take under the same load; the one with the median throughput is shown in full
-    #[arg(long, default_value_t = 1, conflicts_with = "count", value_parser = kv_client::text::number_within::<u32>(1..=1_000))]
+    #[arg(long, default_value_t = 1, conflicts_with = "count", value_parser = kv_common::text::number_within::<u32>(1..=1_000))]
     pub(crate) repeat: u32,
     /// Number of operations to run, instead of a duration
-    #[arg(long, value_parser = kv_client::text::number::<u64>)]
+    #[arg(long, value_parser = kv_common::text::number::<u64>)]
     pub(crate) count: Option<u64>,
     /// Write all keys once before measuring
     #[arg(long)]
@@ -66,7 +66,7 @@ pub(crate) struct Options {
     #[arg(long = "async")]
     pub(crate) is_async: bool,
     /// Random seed for keys and values; the same seed generates the same workload
-    #[arg(long, default_value_t = 1, value_parser = kv_client::text::number::<u64>)]
+    #[arg(long, default_value_t = 1, value_parser = kv_common::text::number::<u64>)]
     pub(crate) seed: u64,
 }
 
@@ -183,7 +183,7 @@ fn choice(text: &str) -> Result<Choice, String> {
 }
 
 fn rate(text: &str) -> Result<f64, String> {
-    match kv_client::text::pasted::text(text).replace('_', "").parse() {
+    match kv_common::text::pasted::text(text).replace('_', "").parse() {
         Ok(rate) if rate > 0.0 && rate <= 1e7 => Ok(rate),
         _ => Err("write a number above 0, and at most 10 million".to_owned()),
     }

@@ -98,9 +98,7 @@ fn oversized(layout: &Layout) -> Option<String> {
 
 fn list(layout: &Layout, output: &Output) -> Result<(), Exit> {
     if layout.settings.is_empty() {
-        return Err(Exit::Failure(
-            "no node reports its settings; see `kv status`".to_owned(),
-        ));
+        return Err(Exit::Failure("no node reports its settings; see `kv status`".to_owned()));
     }
     if output.format != Format::Json {
         return output.line(table(["SETTING", "VALUE", "FROM"], layout.settings.iter().map(row).collect()));

@@ -38,7 +38,7 @@ pub(crate) enum NodeSelector {
 
 impl NodeSelector {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let text = kv_client::text::pasted::text(text);
+        let text = kv_common::text::pasted::text(text);
         if text.contains(':') { Ok(Self::Peer(text)) } else { typed::node(&text).map(Self::Id) }
     }
 

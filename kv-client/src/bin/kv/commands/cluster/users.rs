@@ -70,7 +70,7 @@ pub(crate) enum UserCommand {
         /// A watch or scan counts as one operation, but a scan by `kv` or a client library counts once for every page
         /// from each shard. Opening a snapshot counts once per shard. It succeeds even if that exceeds the limit, and
         /// the user's next operations are then rejected until the average rate is within the limit.
-        #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
+        #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_common::text::number::<u32>)]
         operations: Option<u32>,
         /// Maximum bytes of keys and values per second, such as 10MiB
         ///
@@ -84,7 +84,7 @@ pub(crate) enum UserCommand {
         /// A client opens one connection to each node for ordinary calls, and one for its idle subscribers and
         /// consumers. It also opens one connection for every 128 watches. A client that gets no connection at all
         /// reports that the cluster is unavailable.
-        #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
+        #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_common::text::number::<u32>)]
         connections: Option<u32>,
     },
 }

@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::text::{self, pasted, shown_path};
+use kv_common::text::{self, pasted, shown_path};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tempfile::NamedTempFile;
 

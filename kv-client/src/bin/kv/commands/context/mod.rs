@@ -10,10 +10,8 @@ mod file;
 use std::io::{self, BufRead, IsTerminal, Read};
 
 use clap::{ArgMatches, Subcommand, parser::ValueSource};
-use kv_client::{
-    Client, ClientBuilder, TOKEN_VARIABLE,
-    text::{self, pasted, shown_path},
-};
+use kv_client::{Client, ClientBuilder, TOKEN_VARIABLE};
+use kv_common::text::{self, pasted, shown_path};
 use percent_encoding::percent_decode_str;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;

@@ -49,7 +49,7 @@ pub(crate) struct Put {
     #[arg(long, conflicts_with = "if_revision")]
     pub(crate) if_absent: bool,
     /// Write only if the key is at this revision; 0 means that it must not exist
-    #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
+    #[arg(long, value_name = "REVISION", value_parser = kv_common::text::number::<u64>)]
     pub(crate) if_revision: Option<u64>,
     /// Print the key's previous value
     #[arg(long)]
@@ -84,7 +84,7 @@ pub(crate) struct Del {
     #[arg(short, long, conflicts_with = "key")]
     pub(crate) yes: bool,
     /// Delete only if the key is at this revision; 0 means that it must not exist
-    #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
+    #[arg(long, value_name = "REVISION", value_parser = kv_common::text::number::<u64>)]
     pub(crate) if_revision: Option<u64>,
     /// Print the key's previous value
     #[arg(long)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD, engine::general_purpose::STANDARD_NO_PAD};
 use kv_client::{KeyEntry, console::millis};
+use kv_common::json_bytes::Rule;
 use kv_core::types::Ttl;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -93,10 +94,8 @@ const FROM_CONSUL: &str = "this looks like an entry from Consul, whose values ar
 pub(crate) fn of_entry(entry: &KeyEntry) -> Value {
     let mut object = json!({});
     for (name, bytes) in [("key", &entry.key), ("value", &entry.value)] {
-        match std::str::from_utf8(bytes) {
-            Ok(text) => object[name] = json!(text),
-            Err(_) => object[format!("{name}64")] = json!(STANDARD.encode(bytes)),
-        }
+        let (name, text) = Rule::Utf8OrBase64.field(name, bytes);
+        object[&*name] = json!(text);
     }
     if let Some(ttl) = entry.ttl {
         // A key that is about to expire reports 0 ms, which an import would reject as a time to live.

@@ -15,8 +15,8 @@ use kv_client::{
         options::summand,
         statement::{self, Done, FORMS, Statement, Verb},
     },
-    text,
 };
+use kv_common::text;
 use kv_core::counter::Bounds;
 use serde_json::{Deserializer, json};
 

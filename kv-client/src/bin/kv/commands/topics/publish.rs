@@ -16,9 +16,9 @@ use futures_util::StreamExt;
 use kv_client::{
     Client, ErrorKind, Outcome, VALUE_BYTES_MAX,
     console::topics::published_line,
-    text,
     topics::{self, BATCH_MAX, Published, Topic},
 };
+use kv_common::text;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -58,7 +58,7 @@ pub(crate) struct Publish {
     #[arg(long, conflicts_with = "from_line")]
     id: Option<OsString>,
     /// Skip the input lines before this one, to resume after a failure
-    #[arg(long, value_name = "N", conflicts_with_all = ["value", "file"], value_parser = kv_client::text::positive)]
+    #[arg(long, value_name = "N", conflicts_with_all = ["value", "file"], value_parser = kv_common::text::positive)]
     from_line: Option<u64>,
 }
 

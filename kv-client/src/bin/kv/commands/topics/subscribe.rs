@@ -27,7 +27,7 @@ pub(crate) struct Subscribe {
     #[command(flatten)]
     options: topics::Subscribe,
     /// Exit after this many messages
-    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<u64>)]
+    #[arg(long, value_name = "N", value_parser = kv_common::text::number::<u64>)]
     limit: Option<u64>,
 }
 

@@ -16,7 +16,7 @@ mod tls;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::Args;
-use kv_client::text::{pasted::check_path, shown_path};
+use kv_common::text::{pasted::check_path, shown_path};
 use kv_core::{
     bootstrap::IDENTITY_PATH,
     types::{ClusterId, Durability, NodeId},

@@ -13,7 +13,8 @@ use std::{
 };
 
 use futures_util::{Stream, stream};
-use kv_client::{Bytes, blobs::PIECE_BYTES, text::shown_path};
+use kv_client::{Bytes, blobs::PIECE_BYTES};
+use kv_common::text::shown_path;
 use tokio::task::spawn_blocking;
 
 use super::replacement::Replacement;

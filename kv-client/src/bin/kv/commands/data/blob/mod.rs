@@ -45,7 +45,7 @@ pub(crate) enum BlobCommand {
         #[arg(long, conflicts_with = "if_revision")]
         if_absent: bool,
         /// Write only if the blob is at this revision
-        #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
+        #[arg(long, value_name = "REVISION", value_parser = kv_common::text::number::<u64>)]
         if_revision: Option<u64>,
         #[command(flatten)]
         grace: Grace,
@@ -79,7 +79,7 @@ pub(crate) enum BlobCommand {
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
         blob: BlobPath,
         /// Delete only if the blob is at this revision
-        #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
+        #[arg(long, value_name = "REVISION", value_parser = kv_common::text::number::<u64>)]
         if_revision: Option<u64>,
         #[command(flatten)]
         grace: Grace,

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::text::shown_path;
+use kv_common::text::shown_path;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use tempfile::TempPath;
 

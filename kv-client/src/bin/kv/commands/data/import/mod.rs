@@ -70,10 +70,10 @@ pub(crate) struct Import {
     /// The file to import, or - for standard input
     file: PathBuf,
     /// Start at this line, counting from 1; an interrupted import prints the line to resume at
-    #[arg(long, value_name = "N", default_value = "1", value_parser = kv_client::text::positive)]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = kv_common::text::positive)]
     from_line: u64,
     /// Maximum number of concurrent writes; lower it if the user has a rate limit
-    #[arg(long, value_name = "N", default_value = "256", value_parser = kv_client::text::number_within::<u16>(1..=4096))]
+    #[arg(long, value_name = "N", default_value = "256", value_parser = kv_common::text::number_within::<u16>(1..=4096))]
     parallel: u16,
     /// Whether to import WebSocket tickets, which may have been revoked since the export. Without this option, they are
     /// skipped and kv exits with status 4

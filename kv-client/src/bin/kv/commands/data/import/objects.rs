@@ -10,7 +10,7 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use kv_client::text;
+use kv_common::text;
 use memchr::{memchr_iter, memchr3};
 
 /// Maximum size of one JSON object in an import, in bytes. This fits the largest key and value with every byte escaped.

@@ -10,7 +10,8 @@ mod printing;
 
 use std::{ffi::OsString, time::Duration};
 
-use kv_client::{Client, admin::format::count, console, text, topics::Topic};
+use kv_client::{Client, admin::format::count, console, topics::Topic};
+use kv_common::text;
 
 use crate::output::{Output, exit::Exit, shown};
 

@@ -25,7 +25,8 @@ const UNITS: [Unit; 8] = [
 /// # Errors
 /// Returns a human-readable message if `text` is not a valid duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let nanos = nanos(text.trim()).map_err(|reason| format!("{reason}; write a time as in 30s, 250ms, 1.5h or 1h30m"))?;
+    let nanos =
+        nanos(text.trim()).map_err(|reason| format!("{reason}; write a time as in 30s, 250ms, 1.5h or 1h30m"))?;
     let seconds = u64::try_from(nanos / SECOND).map_err(|_| "the time is too long".to_owned())?;
     Ok(Duration::new(seconds, (nanos % SECOND) as u32))
 }
@@ -88,8 +89,7 @@ fn split(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
 }
 
 fn unit_nanos(unit: &str) -> Result<u128, String> {
-    let find =
-        |unit: &str| UNITS.iter().find(|(names, _)| names.contains(&unit)).map(|(_, nanos)| *nanos);
+    let find = |unit: &str| UNITS.iter().find(|(names, _)| names.contains(&unit)).map(|(_, nanos)| *nanos);
     find(unit).ok_or_else(|| match find(&unit.to_lowercase()) {
         Some(_) => format!("{unit:?} is not a unit: units are in lower case, and m stands for minutes"),
         None => format!("{unit:?} is not a unit: the units are ms, s, m, h, d and w"),
