@@ -4155,6 +4155,9 @@ pub struct ErrorDetail {
     /// For ERROR_KIND_CONFLICT, if an increment violated `at_least` or `at_most`: the counter's unchanged value.
     #[prost(sint64, optional, tag = "9")]
     pub counter: ::core::option::Option<i64>,
+    /// The specific cause of the error. Nodes set it for each other, and clients can ignore it.
+    #[prost(enumeration = "ErrorCause", tag = "10")]
+    pub cause: i32,
 }
 /// The consistency level of a read, which determines how stale its result may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4514,6 +4517,39 @@ impl Outcome {
             "OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
             "OUTCOME_NOT_APPLIED" => Some(Self::NotApplied),
             "OUTCOME_UNKNOWN" => Some(Self::Unknown),
+            _ => None,
+        }
+    }
+}
+/// Why a node rejected a request that another node sent or forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ErrorCause {
+    /// The kind says all that the caller needs.
+    Unspecified = 0,
+    /// The user on whose behalf the request was forwarded is not an administrator.
+    NoAdministrator = 1,
+    /// The joining node has the address of a member.
+    AddressInUse = 2,
+}
+impl ErrorCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ERROR_CAUSE_UNSPECIFIED",
+            Self::NoAdministrator => "ERROR_CAUSE_NO_ADMINISTRATOR",
+            Self::AddressInUse => "ERROR_CAUSE_ADDRESS_IN_USE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ERROR_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ERROR_CAUSE_NO_ADMINISTRATOR" => Some(Self::NoAdministrator),
+            "ERROR_CAUSE_ADDRESS_IN_USE" => Some(Self::AddressInUse),
             _ => None,
         }
     }
@@ -6951,6 +6987,13 @@ pub struct PeerRefusal {
     /// to the map.
     #[prost(uint64, tag = "3")]
     pub map_version: u64,
+    /// For REFUSAL_REASON_NOT_A_MEMBER: whether the caller was a member, and was removed.
+    #[prost(bool, tag = "4")]
+    pub is_removed: bool,
+    /// The feature level that the cluster requires, if the caller was rejected because it advertised a lower one.
+    /// Otherwise 0.
+    #[prost(uint32, tag = "5")]
+    pub level_needed: u32,
 }
 /// A batch of peer messages, in the order in which they were sent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7577,6 +7620,8 @@ pub enum RefusalReason {
     /// Another server process is still running and responding as the calling node. That earlier process uses either the
     /// caller's data directory or the original from which it was copied.
     StillRuns = 7,
+    /// The callee is still waiting for the response to its own join request.
+    Joining = 8,
 }
 impl RefusalReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7593,6 +7638,7 @@ impl RefusalReason {
             Self::NotAMember => "REFUSAL_REASON_NOT_A_MEMBER",
             Self::OlderCopy => "REFUSAL_REASON_OLDER_COPY",
             Self::StillRuns => "REFUSAL_REASON_STILL_RUNS",
+            Self::Joining => "REFUSAL_REASON_JOINING",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7606,6 +7652,7 @@ impl RefusalReason {
             "REFUSAL_REASON_NOT_A_MEMBER" => Some(Self::NotAMember),
             "REFUSAL_REASON_OLDER_COPY" => Some(Self::OlderCopy),
             "REFUSAL_REASON_STILL_RUNS" => Some(Self::StillRuns),
+            "REFUSAL_REASON_JOINING" => Some(Self::Joining),
             _ => None,
         }
     }

@@ -12,10 +12,9 @@ use super::{
 use crate::{
     model::{
         backup::BackupAnswer,
-        command::{ClusterOutcome, Command, CommandOutcome, NoChangeReason, Transaction},
+        command::{ClusterOutcome, Command, CommandOutcome, Transaction},
         error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         types::{Entry, Revision, Time, Token},
-        users::UserChangeError,
     },
     replica::{
         consensus::Consensus,
