@@ -299,7 +299,7 @@ fn the_page_on_the_command_line_shows_real_output() {
 #[test]
 fn members_are_changed_in_the_words_that_people_type() {
     let mut cluster = four_node_cluster();
-    let moved = kv(&cluster, &["shard", "move", "shard", "2", "--from", "node", "3", "--to", "n4", "--wait", "1m"]);
+    let moved = kv(&cluster, &["shard", "move", "2", "--from", "node 3", "--to", "n4", "--wait", "1m"]);
     assert_eq!(
         (code(&moved), text(&moved.stdout)),
         (0, "the replica of shard 2 is on node 4\n".to_owned()),
@@ -313,7 +313,7 @@ fn members_are_changed_in_the_words_that_people_type() {
     let expected = serde_json::json!({ "done": true, "message": "node 3 leads the meta shard" });
     assert_eq!((code(&led), json(&led)), (0, expected), "{led:?}");
     cluster.kill(2);
-    let removed = kv(&cluster, &["node", "remove", "node", "2", "--wait", "1m"]);
+    let removed = kv(&cluster, &["node", "remove", "2", "--wait", "1m"]);
     assert_eq!((code(&removed), text(&removed.stdout)), (0, "node 2 is removed\n".to_owned()), "{removed:?}");
     assert_eq!(text(&kv(&cluster, &["node", "remove", "2"]).stdout), "removed already\n");
 }

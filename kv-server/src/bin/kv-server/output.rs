@@ -13,20 +13,23 @@
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     cell::RefCell,
-    collections::VecDeque,
     fmt::Display,
     fs::File,
     io::{self, ErrorKind, Write},
     os::fd::AsFd,
     panic,
-    sync::{Condvar, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+        mpsc::{self, Receiver, Sender},
+    },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kv_common::{backoff, text::shown_lines};
 use kv_server::Server;
-use tokio::sync::Notify;
+use tokio::sync::oneshot;
 
 use crate::tokens;
 
@@ -62,8 +65,11 @@ pub(crate) fn init() -> io::Result<FlushOnExit> {
     let stdout = io::stdout().as_fd().try_clone_to_owned()?;
     let stderr = io::stderr().as_fd().try_clone_to_owned()?;
     for (queue, name, stream) in [(&STDOUT, "stdout", stdout), (&STDERR, "stderr", stderr)] {
-        let writer = Writer { queue, name, stream: File::from(stream), is_torn: false, unreported_lost: 0 };
-        thread::Builder::new().name(name.to_owned()).spawn(move || writer.run())?;
+        let mut writer = Writer { queue, name, stream: File::from(stream), is_torn: false, unreported_lost: 0 };
+        let items = queue.open();
+        thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || items.into_iter().for_each(|item| writer.handle(item)))?;
     }
     panic::set_hook(Box::new(|panic| {
         let thread = thread::current();
@@ -120,13 +126,9 @@ pub(crate) async fn captured<T>(future: impl Future<Output = T>) -> (T, String) 
 /// Waits until all output queued so far has been written or dropped.
 pub(crate) async fn flushed() {
     for queue in [&STDOUT, &STDERR] {
-        loop {
-            let flushed = queue.written_async.notified();
-            if queue.lock().is_written() {
-                break;
-            }
-            flushed.await;
-        }
+        let (done, written) = oneshot::channel::<()>();
+        queue.send(Item::Flush(Box::new(done)));
+        let _dropped = written.await;
     }
 }
 
@@ -135,13 +137,11 @@ pub(crate) struct FlushOnExit;
 
 impl Drop for FlushOnExit {
     fn drop(&mut self) {
-        let until = Instant::now() + EXIT_WAIT;
-        for queue in [&STDOUT, &STDERR] {
-            let left = until.saturating_duration_since(Instant::now());
-            let waits = queue.flushed.wait_timeout_while(queue.lock(), left, |waiting| !waiting.is_written());
-            // The process is exiting, so it doesn't matter whether the wait timed out.
-            drop(waits);
-        }
+        let (done, written) = mpsc::channel::<()>();
+        STDOUT.send(Item::Flush(Box::new(done.clone())));
+        STDERR.send(Item::Flush(Box::new(done)));
+        // The process is exiting, so it doesn't matter whether the wait timed out.
+        let _dropped = written.recv_timeout(EXIT_WAIT);
     }
 }
 
@@ -164,78 +164,46 @@ impl Write for Log {
 
 /// A bounded queue of lines waiting to be written to stdout or stderr.
 struct OutputQueue {
-    waiting: Mutex<QueueState>,
-    line_queued: Condvar,
-    flushed: Condvar,
-    written_async: Notify,
-}
-
-struct QueueState {
-    lines: VecDeque<Line>,
-    bytes: usize,
+    items: OnceLock<Sender<Item>>,
+    /// Total size of the queued lines.
+    bytes: AtomicUsize,
     /// Number of lines dropped since the last line was queued.
-    lost: u64,
-    is_writing: bool,
+    lost: AtomicU64,
 }
 
-impl QueueState {
-    fn is_written(&self) -> bool {
-        self.lines.is_empty() && !self.is_writing
-    }
-}
-
-struct Line {
-    text: Vec<u8>,
-    /// Number of lines that were dropped immediately before this line.
-    lost: u64,
+enum Item {
+    /// A line, and the number of lines that were dropped immediately before it.
+    Line { text: Vec<u8>, lost: u64 },
+    /// The sending half of a channel. The writer drops it once it has written all earlier lines.
+    Flush(Box<dyn Send>),
 }
 
 impl OutputQueue {
     const fn new() -> Self {
-        let waiting = QueueState { lines: VecDeque::new(), bytes: 0, lost: 0, is_writing: false };
-        Self {
-            waiting: Mutex::new(waiting),
-            line_queued: Condvar::new(),
-            flushed: Condvar::new(),
-            written_async: Notify::const_new(),
-        }
+        Self { items: OnceLock::new(), bytes: AtomicUsize::new(0), lost: AtomicU64::new(0) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn open(&self) -> Receiver<Item> {
+        let (sender, receiver) = mpsc::channel();
+        self.items.set(sender).expect("a queue is opened once");
+        receiver
+    }
+
+    fn send(&self, item: Item) {
+        let _or_there_is_no_writer = self.items.get().map(|items| items.send(item));
     }
 
     /// Queues a line of output. If the queue is full, drops the line and counts it as lost. An empty queue accepts a
     /// line of any size.
     fn push(&self, text: &[u8], extra_capacity: usize) {
-        let mut waiting = self.lock();
-        if !waiting.lines.is_empty() && waiting.bytes + text.len() > QUEUE_BYTES_MAX + extra_capacity {
-            waiting.lost += 1;
+        let grown =
+            |bytes| Some(bytes + text.len()).filter(|sum| bytes == 0 || *sum <= QUEUE_BYTES_MAX + extra_capacity);
+        if self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, grown).is_ok() {
+            self.send(Item::Line { text: text.to_vec(), lost: self.lost.swap(0, Ordering::Relaxed) });
+        } else {
+            self.lost.fetch_add(1, Ordering::Relaxed);
             Server::log_lines_lost().fetch_add(1, Ordering::Relaxed);
-            return;
         }
-        waiting.bytes += text.len();
-        let lost = std::mem::take(&mut waiting.lost);
-        waiting.lines.push_back(Line { text: text.to_vec(), lost });
-        self.line_queued.notify_one();
-    }
-
-    /// Blocks until there is a line to write, and returns it. If the queue is empty but some dropped lines were not
-    /// reported yet, returns a `Line` with no text and their count in `lost`.
-    fn next(&self) -> Line {
-        let mut waiting = self.lock();
-        waiting.is_writing = false;
-        if waiting.is_written() {
-            self.flushed.notify_all();
-            self.written_async.notify_waiters();
-        }
-        let has_nothing = |waiting: &mut QueueState| waiting.lines.is_empty() && waiting.lost == 0;
-        let mut waiting = self.line_queued.wait_while(waiting, has_nothing).unwrap_or_else(PoisonError::into_inner);
-        waiting.is_writing = true;
-        let line = waiting.lines.pop_front();
-        let line = line.unwrap_or_else(|| Line { text: Vec::new(), lost: std::mem::take(&mut waiting.lost) });
-        waiting.bytes -= line.text.len();
-        line
     }
 }
 
@@ -251,20 +219,27 @@ struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    fn run(mut self) {
-        loop {
-            let line = self.queue.next();
-            self.write(line);
+    fn handle(&mut self, item: Item) {
+        match item {
+            Item::Line { text, lost } => {
+                let was_last = self.queue.bytes.fetch_sub(text.len(), Ordering::Relaxed) == text.len();
+                self.write(&text, lost);
+                // No later line may come, so report the lines that were dropped after this one now.
+                if was_last && let lost @ 1.. = self.queue.lost.swap(0, Ordering::Relaxed) {
+                    self.write(&[], lost);
+                }
+            }
+            Item::Flush(done) => drop(done),
         }
     }
 
-    fn write(&mut self, line: Line) {
-        self.unreported_lost += line.lost;
+    fn write(&mut self, line: &[u8], lost_before: u64) {
+        self.unreported_lost += lost_before;
         let mut text = if self.is_torn { b"\n".to_vec() } else { Vec::new() };
         if self.unreported_lost > 0 {
             text.extend(self.own_lines());
         }
-        text.extend(&line.text);
+        text.extend(line);
         match self.write_all(&text) {
             Ok(()) => {
                 self.is_torn = false;
@@ -272,7 +247,7 @@ impl<W: Write> Writer<W> {
             }
             Err(flushed) => {
                 self.is_torn |= flushed > 0;
-                let lost = u64::from(!line.text.is_empty());
+                let lost = u64::from(!line.is_empty());
                 self.unreported_lost += lost;
                 Server::log_lines_lost().fetch_add(lost, Ordering::Relaxed);
             }
@@ -347,9 +322,10 @@ mod tests {
         }
     }
 
-    fn writer() -> Writer<Stream> {
+    fn writer() -> (Writer<Stream>, Receiver<Item>) {
         let queue = Box::leak(Box::new(OutputQueue::new()));
-        Writer { queue, name: "test", stream: Stream::default(), is_torn: false, unreported_lost: 0 }
+        let items = queue.open();
+        (Writer { queue, name: "test", stream: Stream::default(), is_torn: false, unreported_lost: 0 }, items)
     }
 
     impl Writer<Stream> {
@@ -358,12 +334,8 @@ mod tests {
         }
 
         /// Writes all queued lines to the mock stream.
-        fn catch_up(&mut self) {
-            let has_more = |waiting: &QueueState| !waiting.lines.is_empty() || waiting.lost > 0;
-            while has_more(&self.queue.lock()) {
-                let line = self.queue.next();
-                self.write(line);
-            }
+        fn catch_up(&mut self, items: &Receiver<Item>) {
+            items.try_iter().for_each(|item| self.handle(item));
         }
 
         fn taken(&mut self) -> String {
@@ -380,11 +352,11 @@ mod tests {
     #[test]
     fn a_full_queue_drops_lines_and_logs_where_they_were_dropped() {
         logged(|| {
-            let mut writer = writer();
+            let (mut writer, items) = writer();
             let line = format!("{}\n", "x".repeat(QUEUE_BYTES_MAX / 4 - 1));
             (0..7).for_each(|_| writer.print_line(&line));
             writer.queue.push(b"the last sentence\n", PRINTED_BYTES_MAX);
-            writer.catch_up();
+            writer.catch_up(&items);
             let taken = writer.taken();
             let lines: Vec<_> = taken.lines().collect();
             assert_eq!(lines.len(), 4 + 1 + 1);
@@ -394,12 +366,12 @@ mod tests {
             // A line larger than the limit is accepted if the queue is empty.
             writer.print_line(&"y".repeat(2 * QUEUE_BYTES_MAX));
             writer.print_line("z");
-            writer.catch_up();
+            writer.catch_up(&items);
             let taken = writer.taken();
             assert!(taken.starts_with("yy"));
             assert!(taken.contains("\"lines\":1"));
             assert!(!taken.contains('z'));
-            assert_eq!(writer.queue.lock().bytes, 0);
+            assert_eq!(writer.queue.bytes.load(Ordering::Relaxed), 0);
         });
     }
 
@@ -407,16 +379,16 @@ mod tests {
     fn lines_that_fail_to_be_written_are_counted_and_reported_later() {
         logged(|| {
             let before = Server::log_lines_lost().load(Ordering::Relaxed);
-            let mut writer = writer();
+            let (mut writer, items) = writer();
             writer.stream.capacity = Some(3);
             (0..4).for_each(|number| writer.print_line(&format!("line {number}\n")));
-            writer.catch_up();
+            writer.catch_up(&items);
             assert!(Server::log_lines_lost().load(Ordering::Relaxed) >= before + 4);
             writer.stream.capacity = None;
             writer.stream.would_block = 2;
             writer.print_line("line 4\n");
             writer.print_line("line 5\n");
-            writer.catch_up();
+            writer.catch_up(&items);
             let taken = writer.taken();
             let lines: Vec<_> = taken.lines().collect();
             assert_eq!((lines[0], lines[2], lines[3]), ("lin", "line 4", "line 5"), "a torn line stands alone");

@@ -16,23 +16,20 @@ use std::{
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::options::typed;
-
 const AMBIGUOUS_DASH: &str = "\
 nothing was done: after --, a - could be data or stand for standard input or output
     For the stream, leave out the --, or give /dev/stdin or /dev/stdout as the file. For a file named -, write ./-
     To store a dash, pipe it in: printf - | kv put --file /dev/stdin -- KEY";
 
 /// Preprocesses the command-line arguments for clap. For commands such as `kv put`, reorders the arguments so that
-/// values can start with a dash. For `kv node` and `kv shard`, joins a two-word id such as `node 2` into a single
-/// argument.
+/// values can start with a dash.
 pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let arguments: Vec<_> = arguments.into_iter().collect();
     let Some(at) = subcommand(kv, &arguments) else { return arguments };
     let has_value = ["put", "incr", "publish"].iter().any(|name| arguments[at] == *name);
     let is_on_keys = has_value || ["del", "scan", "count", "watch", "export"].iter().any(|name| arguments[at] == *name);
     let Some(command) = kv.find_subcommand(&arguments[at]).filter(|_| is_on_keys) else {
-        return typed::joined(arguments, at);
+        return arguments;
     };
 
     // `Command::build` would propagate the global options too, but to every subcommand, which takes milliseconds.

@@ -1,7 +1,7 @@
 //! Lenient parsers for ids, durations and sizes. For example, `2`, `n2` and `node 2` name the same node, and `90`,
 //! `90s` and `1m30s` are the same duration.
 
-use std::{ffi::OsString, ops::RangeInclusive};
+use std::ops::RangeInclusive;
 
 use kv_client::{NodeId, ShardId};
 use kv_common::text::exact_size;
@@ -10,30 +10,6 @@ pub(crate) use kv_common::text::{duration, size};
 /// Prefixes accepted before a node id on the command line, as in `node2` or `n2`. They are ordered longest first.
 const NODE: [&str; 3] = ["nodes", "node", "n"];
 const SHARD: [&str; 3] = ["shards", "shard", "s"];
-
-/// Merges command-line argument pairs such as `node 2` or `shard 7` into one argument, so that they parse as an id.
-/// Applies only to the `kv node` and `kv shard` commands. `at` is the index of that subcommand in `arguments`.
-pub(crate) fn joined(arguments: Vec<OsString>, at: usize) -> Vec<OsString> {
-    if !arguments.get(at).is_some_and(|command| command == "node" || command == "shard") {
-        return arguments;
-    }
-    let mut joined: Vec<OsString> = Vec::with_capacity(arguments.len());
-    for (index, word) in arguments.into_iter().enumerate() {
-        let is_number = word.to_str().is_some_and(|word| word.starts_with(|first: char| first.is_ascii_digit()));
-        match joined.last_mut() {
-            Some(last) if index > at + 1 && is_number && is_kind(last) => {
-                last.push(" ");
-                last.push(word);
-            }
-            _ => joined.push(word),
-        }
-    }
-    joined
-}
-
-fn is_kind(word: &OsString) -> bool {
-    word.to_str().is_some_and(|word| NODE.iter().chain(&SHARD).any(|kind| word.eq_ignore_ascii_case(kind)))
-}
 
 /// Parses a node id, such as `2`, `n2` or `node 2`.
 pub(crate) fn node(text: &str) -> Result<NodeId, String> {

@@ -165,7 +165,7 @@ mod tests {
             (format!("\u{feff}[{GOOD},{GOOD}]"), [1, 1], [1, 2]),
             (format!("[\n{GOOD},\n{GOOD}\n]\n"), [2, 3], [3, 4]),
             (format!("[{spread}, {spread}]"), [1, 5], [5, 10]),
-            (format!("{spread}\n\u{a0}\n\u{feff}{spread}"), [1, 7], [6, 12]),
+            (format!("{spread}\n \n\u{feff}{spread}"), [1, 7], [6, 12]),
         ] {
             let mut entries = Vec::new();
             let take = |entry: Entry| {

@@ -16,8 +16,6 @@ use memchr::{memchr_iter, memchr3};
 /// Maximum size of one JSON object in an import, in bytes. This fits the largest key and value with every byte escaped.
 /// Larger objects are rejected.
 const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The Unicode byte order mark. It can appear in the middle of the input if several files were concatenated.
-const BYTE_ORDER_MARK: char = '\u{feff}';
 const NOT_AN_OBJECT: &str = "this is not a JSON object; write entries such as {\"key\":\"a\",\"value\":\"1\"}. From \
     etcd, dump with `etcdctl get -w json`. Instead of a Redis or Valkey dump, use the manual's copy_from_redis.py";
 const ENDS_EARLY: &str = "the JSON ends too early";
@@ -196,43 +194,33 @@ impl<R: Read> Objects<R> {
     /// Any other character is an error. `behind` is the line on which the preceding object started, and the error is
     /// reported for that line. If `behind` is `None`, it is reported for the current line.
     fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), InputError> {
-        let mut strange = Vec::new();
-        let mut column = 0;
-        while let Some(byte) = self.peek()?.filter(|byte| *byte != b'\n') {
+        while let Some(byte) = self.peek()? {
             match (byte, self.is_in_array) {
-                _ if !strange.is_empty() => strange.extend((strange.len() < 4).then_some(byte)),
-                (b'{', _) => break,
+                (b'\n' | b'{', _) => break,
                 (b']', _) if self.dump.is_some() => break,
                 (b'[', false) | (b']', true) if self.dump.is_none() => self.is_in_array = byte == b'[',
-                (b',' | b' ' | b'\t' | b'\r' | 0x0b | 0x0c, _) => {}
+                (b',' | b' ' | b'\t' | b'\r', _) => {}
+                // Concatenated files have a byte order mark, EF BB BF, at the start of each.
+                (0xef | 0xbb | 0xbf, _) => {}
+                _ if self.line < self.from_line => {
+                    // Skip the rest of a malformed line, since a brace in it may not start an object.
+                    while self.peek()?.is_some_and(|byte| byte != b'\n') {
+                        self.consume(1);
+                    }
+                    break;
+                }
                 _ => {
-                    strange = vec![byte];
-                    column = self.offset + 1;
+                    let cause = match behind {
+                        Some(line) if line < self.line => format!("trailing characters in line {}", self.line),
+                        Some(_) => format!("column {}: trailing characters", self.offset + 1),
+                        None => NOT_AN_OBJECT.to_owned(),
+                    };
+                    return Err(InputError { line: behind.unwrap_or(self.line), cause });
                 }
             }
             self.consume(1);
-
-            // Non-ASCII whitespace spans several bytes, so it can only be recognized once all of them are read.
-            match std::str::from_utf8(&strange).map(|text| text.chars().next()) {
-                Ok(Some(blank)) if blank == BYTE_ORDER_MARK || blank.is_whitespace() => strange.clear(),
-                // Stop here, so that a file without line breaks is not read to its end just to report the error.
-                _ if strange.len() == 4 && self.line >= self.from_line => break,
-                _ => {}
-            }
         }
-
-        if strange.is_empty() || self.line < self.from_line {
-            return Ok(());
-        }
-
-        let first = strange.utf8_chunks().next().filter(|chunk| chunk.valid().is_empty());
-        let cause = match (text::utf8(first.map_or(&[][..], |chunk| chunk.invalid())), behind) {
-            (Err(cause), _) => cause,
-            (Ok(_), Some(line)) if line < self.line => format!("trailing characters in line {}", self.line),
-            (Ok(_), Some(_)) => format!("column {column}: trailing characters"),
-            (Ok(_), None) => NOT_AN_OBJECT.to_owned(),
-        };
-        Err(InputError { line: behind.unwrap_or(self.line), cause })
+        Ok(())
     }
 
     fn end(&self) -> Result<(), InputError> {
