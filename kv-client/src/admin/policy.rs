@@ -4,7 +4,6 @@ use futures_util::future::join_all;
 use kv_core::{level::Level, types::NodeId};
 use kv_proto::v1::{ChangePolicyRequest, SettingChange, change_policy_request::Change, cluster_client::ClusterClient};
 use tokio::time::timeout_at;
-use tonic::Code;
 
 use super::{
     handle::Admin,

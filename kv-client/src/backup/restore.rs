@@ -233,7 +233,8 @@ impl Verified {
 
     /// Returns a revision higher than any that the backed-up cluster could have issued, even if that cluster kept
     /// running after the backup. Fails if neither the clock nor the operator provides such a bound.
-    pub(crate) fn revision_floor(&self) -> Result<u64> {
+    #[doc(hidden)] // Only for `kv`.
+    pub fn revision_floor(&self) -> Result<u64> {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let revision_bump = Leap::new(now.as_micros() as u64, fastrand::u64(..));

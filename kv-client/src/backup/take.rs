@@ -292,7 +292,7 @@ impl BackupRun<'_> {
             let CompletedCut { id, span, parts } =
                 self.cuts.make(&self.nodes, &|shard, node, offer| self.copy_time(shard, node, offer)).await?;
             let revisions = parts.values().filter(|part| part.state.arc.is_some()).map(|part| part.state.revision.0);
-            self.store.check_successor(&predecessor, self.nodes.cluster_id(), revisions.max().unwrap_or(0))?;
+            self.store.check_successor(predecessor, self.nodes.cluster_id(), revisions.max().unwrap_or(0))?;
 
             let sources = self.choose(id, parts).await;
             let copied_before = lock(&self.state).copied.len();

@@ -102,11 +102,17 @@ pub struct Error {
     retry_after: Option<Duration>,
     current: Option<Revision>,
     current_entry: Option<Box<Entry>>,
-    /// Boxed to keep the error small, since every call returns one by value.
-    counter: Option<Box<i64>>,
     key: Option<Box<[u8]>>,
-    /// The wrapper keeps `Error` unwind safe, which is sound because the source is never modified.
-    source: Option<Arc<AssertUnwindSafe<Box<dyn std::error::Error + Send + Sync>>>>,
+    /// Behind a pointer to keep the error small, since every call returns one by value.
+    origin: Option<Arc<Origin>>,
+}
+
+/// What an error came from, in the rare cases in which the caller can inspect that.
+enum Origin {
+    /// The value of a counter that is at its bound.
+    Counter(i64),
+    /// Another error. The wrapper keeps [`Error`] unwind safe, which is sound because the source is never modified.
+    Source(AssertUnwindSafe<Box<dyn std::error::Error + Send + Sync>>),
 }
 
 impl fmt::Display for Error {
@@ -117,7 +123,8 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&*self.source.as_ref()?.0)
+        let Origin::Source(source) = self.origin.as_deref()? else { return None };
+        Some(&*source.0)
     }
 }
 
@@ -129,7 +136,7 @@ impl fmt::Debug for Error {
             .field("message", &self.message)
             .field("retry_after", &self.retry_after)
             .field("current", &self.current)
-            .field("counter", &self.counter)
+            .field("counter", &self.counter())
             .field("key", &self.key.as_deref().map(shown))
             .finish_non_exhaustive()
     }
@@ -206,7 +213,8 @@ impl Error {
     /// [`ErrorKind::Conflict`], and [`Error::key`] returns the counter's key. Returns `None` for all other errors.
     #[must_use]
     pub fn counter(&self) -> Option<i64> {
-        self.counter.as_deref().copied()
+        let Origin::Counter(value) = self.origin.as_deref()? else { return None };
+        Some(*value)
     }
 
     /// Returns the key that caused the error, if any:
@@ -236,9 +244,8 @@ impl Error {
             retry_after: None,
             current: None,
             current_entry: None,
-            counter: None,
             key: None,
-            source: None,
+            origin: None,
         }
     }
 
@@ -290,7 +297,7 @@ impl Error {
     }
 
     pub(crate) fn with_source(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
-        Self { source: Some(Arc::new(AssertUnwindSafe(Box::new(source)))), ..self }
+        Self { origin: Some(Arc::new(Origin::Source(AssertUnwindSafe(Box::new(source))))), ..self }
     }
 
     pub(crate) fn with_key(mut self, key: &[u8]) -> Self {
@@ -348,7 +355,8 @@ impl From<CoreError> for Error {
             return Self::not_applied(ErrorKind::Unsupported, message).with_outcome(outcome);
         }
 
-        Self { counter: error.counter().map(Box::new), ..Self::not_applied(kind, error.message().to_owned()) }
+        let origin = error.counter().map(Origin::Counter).map(Arc::new);
+        Self { origin, ..Self::not_applied(kind, error.message().to_owned()) }
             .with_outcome(outcome)
             .with_retry_after(error.retry_after_ms().map(Duration::from_millis))
             .with_current(error.current())
@@ -367,6 +375,14 @@ mod tests {
         assert!(!error.is_retryable());
         assert_eq!(error.to_string(), "too late (it is not known whether the operation took effect)");
         assert!(!Error::not_applied(ErrorKind::Conflict, "no").is_retryable());
+    }
+
+    #[test]
+    fn an_error_keeps_its_source_when_it_is_cloned_and_stays_unwind_safe() {
+        let error = Error::not_applied(ErrorKind::Invalid, "no").with_source(fmt::Error);
+        let copy = std::panic::catch_unwind(|| error.clone()).unwrap();
+        assert!(std::error::Error::source(&copy).unwrap().is::<fmt::Error>());
+        assert!(std::error::Error::source(&Error::not_applied(ErrorKind::Invalid, "no")).is_none());
     }
 
     #[test]

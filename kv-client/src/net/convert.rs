@@ -345,10 +345,7 @@ pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::types::Key;
-
     use super::*;
-    use crate::{Error, ErrorKind};
 
     #[test]
     fn the_size_estimate_counts_keys_that_keep_their_ttl() {

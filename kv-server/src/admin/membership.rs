@@ -25,7 +25,7 @@ use kv_core::{
     router::{OperationKind, Relay, Retry},
     shard_map::{ADDRESS_BYTES_MAX, CheckedMap, NodeDescription, Standing},
     types::{Epoch, Incarnation, META_SHARD, NodeId, RequestId, ShardId, Time},
-    users::{UserChangeError, UserStoreCommand},
+    users::UserStoreCommand,
 };
 use kv_proto::{
     CLUSTER,

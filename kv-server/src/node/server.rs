@@ -21,7 +21,6 @@ use kv_core::{
     bootstrap::IDENTITY_PATH,
     checkpoint::newest_checkpoints,
     cluster_settings::{LOG_LEVELS, Setting},
-    level::Level,
     log::{Log, LogError, record::Recovered},
     node::{self, Node, OpenError, OpenLogError, OpenParams},
     shard_map::NodeDescription,
@@ -35,9 +34,7 @@ use tokio_stream::wrappers::WatchStream;
 use super::{event_loop::description::OwnDescription, last_run, run_history::RunHistory, running::LoopEnvironment};
 use crate::{
     config::{Config, Listeners, resolve_peers},
-    disk::{
-        DATA_FORMAT, DataDirectory, DirectoryError, GuardedFiles, GuardedLog, KeyIndex, exists, honor_lease_promises,
-    },
+    disk::{DataDirectory, GuardedFiles, GuardedLog, KeyIndex, exists, honor_lease_promises},
     net::tls::NodeTls,
     node::{
         entry::{ClusterEntry, known_cluster::Membership},

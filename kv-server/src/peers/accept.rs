@@ -24,7 +24,7 @@ use crate::{
     admin::{membership, policy},
     convert::{
         FromPeer, batch_from_wire, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
-        message_count, unknown_call,
+        message_count,
     },
     net::{accept::connection::Connection, port::Port},
     shared::{

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use kv_core::{
     bootstrap::{BootstrapMessage, BootstrapRefusal},
-    identity::{self, Refusal, RefusalKind},
+    identity::{self, RefusalKind},
     level::Level,
     types::{ClusterId, Incarnation, MapVersion, NodeId},
 };

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use kv_client::transport;
 use kv_common::backoff;
-use kv_core::{level::Level, types::NodeId};
+use kv_core::types::NodeId;
 use kv_proto::v1::{self, envelope::Content};
 use tokio::time::{sleep, timeout};
 

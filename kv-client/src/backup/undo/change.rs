@@ -44,6 +44,21 @@ pub enum Verdict {
     Ticket,
 }
 
+impl Verdict {
+    /// Returns the name that `kv undo` prints for this verdict.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Undo => "undo",
+            Self::AlreadyUndone => "already_undone",
+            Self::Changed => "changed",
+            Self::Expiring => "expiring",
+            Self::Part => "topic_or_blob",
+            Self::Ticket => "ticket",
+        }
+    }
+}
+
 /// A key that differs between two backups, with the information needed to revert it.
 #[derive(Clone)]
 pub(super) struct Change {

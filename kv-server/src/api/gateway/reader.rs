@@ -3,7 +3,7 @@
 //! Invariant: the permission to read the range is checked again for each item, because authentication may have been
 //! enabled since the scan or watch started.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use futures_util::{
     FutureExt, StreamExt,

@@ -5,7 +5,6 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use kv_common::json_bytes::Rule;
 use serde::{Serialize, Serializer, ser::SerializeMap};

@@ -1,6 +1,5 @@
 //! Builds the JSON objects of responses and events.
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use kv_client::{
     KeyEntry,
     topic_text::time_ms,

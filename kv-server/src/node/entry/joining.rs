@@ -14,7 +14,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kv_core::{
     bootstrap::{Admittance, JoinerFile},
-    command::NoChangeReason,
     error::{Cause, Error, ErrorKind},
     identity::ClusterIncarnation,
     level::Level,

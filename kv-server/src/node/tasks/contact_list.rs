@@ -10,7 +10,6 @@ use std::{sync::Arc, time::Duration};
 use kv_core::{
     error::ErrorKind,
     io::Input,
-    level::Level,
     message::PeerMessage,
     shard_map::CheckedMap,
     types::{META_SHARD, NodeId},

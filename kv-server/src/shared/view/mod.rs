@@ -13,7 +13,6 @@ use std::{
 use kv_core::{
     error::Error,
     identity::store_map,
-    level::Level,
     shard_map::{CheckedMap, ShardMap},
     types::{Incarnation, MapVersion, NodeId},
 };

@@ -31,7 +31,6 @@ use std::{
 
 use kv_common::json_bytes::Rule;
 use kv_core::{
-    codec::hex,
     error::{Error, ErrorKind, Outcome},
     users::AUDIT_EVENT_BYTES_MAX,
 };

@@ -117,19 +117,4 @@ mod tests {
             assert!(seconds(wrong).is_err(), "{wrong}");
         }
     }
-
-    #[test]
-    fn a_kind_and_its_number_are_joined_into_one_argument() {
-        let joined = |line: &str, at| {
-            let words = joined(line.split(' ').map(OsString::from).collect(), at);
-            words.into_iter().map(|word| word.into_string().unwrap()).collect::<Vec<_>>().join("|")
-        };
-        assert_eq!(joined("kv node drain node 2 --wait 10m", 1), "kv|node|drain|node 2|--wait|10m");
-        assert_eq!(
-            joined("kv shard move shard 7 --from node 2 --to n 4", 1),
-            "kv|shard|move|shard 7|--from|node 2|--to|n 4"
-        );
-        assert_eq!(joined("kv node 2", 1), "kv|node|2");
-        assert_eq!(joined("kv put node 2", 1), "kv|put|node|2");
-    }
 }

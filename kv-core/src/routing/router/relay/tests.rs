@@ -1,6 +1,7 @@
 use super::*;
 use crate::{
     model::{
+        error::Outcome,
         shard_map::ReplicaPlace,
         types::{Epoch, ReplicaId, ShardId},
     },

@@ -52,13 +52,13 @@ pub(super) struct Rules {
 impl Rules {
     pub(super) fn retention(&self) -> Retention {
         let number = |rule: Option<NonZeroUsize>| rule.map_or(0, NonZeroUsize::get);
-        Retention {
-            last: number(self.keep),
-            hourly: number(self.keep_hourly),
-            daily: number(self.keep_daily),
-            weekly: number(self.keep_weekly),
-            monthly: number(self.keep_monthly),
-        }
+        let mut retention = Retention::default();
+        retention.last = number(self.keep);
+        retention.hourly = number(self.keep_hourly);
+        retention.daily = number(self.keep_daily);
+        retention.weekly = number(self.keep_weekly);
+        retention.monthly = number(self.keep_monthly);
+        retention
     }
 }
 
@@ -141,7 +141,11 @@ pub(super) async fn remove(session: &Session, wanted: Remove, output: &Output) -
     print_result(&pruned.map_err(exit_with_state("`kv backup list` shows the backups that are left."))?, false, output)
 }
 
-fn print_result(Pruned { removed, kept, freed_bytes }: &Pruned, is_dry_run: bool, output: &Output) -> Result<(), Exit> {
+fn print_result(
+    Pruned { removed, kept, freed_bytes, .. }: &Pruned,
+    is_dry_run: bool,
+    output: &Output,
+) -> Result<(), Exit> {
     if output.format == Format::Json {
         return output
             .line(json!({ "removed": removed, "kept": kept, "freed_bytes": freed_bytes, "dry_run": is_dry_run }));

@@ -231,13 +231,13 @@ impl PreparedRestore {
 
     fn print_dry_run(&self, args: &Restore, users: &[String], output: &Output) -> Result<(), Exit> {
         let keys = self.verified.keys();
-        let into_empty = Preview { keys, missing: keys, ..Preview::default() };
-        let preview = self.preview().unwrap_or(&into_empty);
-        let to_write = if args.only_missing { preview.missing } else { preview.keys };
+        let (keys, missing, overwritten) =
+            self.preview().map_or((keys, keys, 0), |seen| (seen.keys, seen.missing, seen.overwritten));
+        let to_write = if args.only_missing { missing } else { keys };
         match output.format {
             Format::Json => output.line(json!({
-                "id": self.backup.id, "dry_run": true, "would_write": to_write, "missing": preview.missing,
-                "overwritten": preview.overwritten, "users": users, "left_out": self.left_out(),
+                "id": self.backup.id, "dry_run": true, "would_write": to_write, "missing": missing,
+                "overwritten": overwritten, "users": users, "left_out": self.left_out(),
             })),
             _ => output.line(format!("OK  {} would be written; nothing was", counted(to_write))),
         }

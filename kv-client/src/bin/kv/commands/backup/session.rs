@@ -67,7 +67,9 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(timeout: &StoreTimeout) -> Self {
-        Self { options: StoreOptions { timeout: timeout.store_timeout, ..StoreOptions::default() } }
+        let mut options = StoreOptions::default();
+        options.timeout = timeout.store_timeout;
+        Self { options }
     }
 
     pub(super) fn for_reading(mut self, reading: &ReadOptions) -> Result<Self, Exit> {

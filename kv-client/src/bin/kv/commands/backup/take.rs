@@ -89,16 +89,14 @@ pub(super) async fn run(common: &Common, args: Take, session: Session, output: &
             SUBCOMMANDS.join(", ")
         )));
     }
-    let options = BackupOptions {
-        retention: args.rules.retention(),
-        recipients: args.encrypt_to,
-        stays_encrypted: !args.no_encryption,
-        is_full: args.full,
-        is_protected: args.protect,
-        bytes_per_second: args.bytes_per_second.unwrap_or(BYTES_PER_SECOND_DEFAULT),
-        is_unlimited_while_idle: args.bytes_per_second.is_none(),
-        ..BackupOptions::default()
-    };
+    let mut options = BackupOptions::default();
+    options.retention = args.rules.retention();
+    options.recipients = args.encrypt_to;
+    options.stays_encrypted = !args.no_encryption;
+    options.is_full = args.full;
+    options.is_protected = args.protect;
+    options.bytes_per_second = args.bytes_per_second.unwrap_or(BYTES_PER_SECOND_DEFAULT);
+    options.is_unlimited_while_idle = args.bytes_per_second.is_none();
     if let Some(interval) = args.every {
         let series = PeriodicBackup { common, session: &session, url: &url, options: &options };
         return Box::pin(series.run(interval, output)).await;

@@ -187,14 +187,7 @@ fn print_key(key: &[u8], kind: ChangeKind, verdict: Verdict, output: &Output) ->
         ChangeKind::Overwritten => "overwritten",
         ChangeKind::Created => "created",
     };
-    let verdict = match verdict {
-        Verdict::Undo => "undo",
-        Verdict::AlreadyUndone => "already_undone",
-        Verdict::Changed => "changed",
-        Verdict::Expiring => "expiring",
-        Verdict::Part => "topic_or_blob",
-        Verdict::Ticket => "ticket",
-    };
+    let verdict = verdict.name();
 
     let mut line = Vec::new();
     match output.format {

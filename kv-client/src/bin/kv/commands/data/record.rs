@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use base64::{Engine, engine::general_purpose::STANDARD, engine::general_purpose::STANDARD_NO_PAD};
+use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use kv_client::{KeyEntry, console::millis};
 use kv_common::json_bytes::Rule;
 use kv_core::types::Ttl;
