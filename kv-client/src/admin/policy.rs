@@ -4,12 +4,11 @@ use futures_util::future::join_all;
 use kv_core::{level::Level, types::NodeId};
 use kv_proto::v1::{ChangePolicyRequest, SettingChange, change_policy_request::Change, cluster_client::ClusterClient};
 use tokio::time::timeout_at;
-use tonic::Code;
 
 use super::{
     handle::Admin,
     status::fetch_cluster_detail,
-    users::{error_of, nodes_to_ask},
+    users::{connect, error_of, nodes_to_ask},
 };
 use crate::model::error::{Error, ErrorKind, Outcome, Result};
 
@@ -112,10 +111,7 @@ impl Admin {
     async fn send_policy_change(&self, node: NodeId, change: Option<Change>) -> Result<Vec<String>> {
         let deadline = self.backend.call_deadline(None);
         let cluster = self.backend.cluster(deadline).await?;
-        let address = cluster.routing.address(node).unwrap_or_default();
-        let channel = cluster.dialer.channel(&address).await;
-        let channel =
-            channel.map_err(|reason| Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")))?;
+        let channel = connect(cluster, node).await?;
         let request = cluster.dialer.request(ChangePolicyRequest { change, forwarded: false });
         match timeout_at(deadline, ClusterClient::new(channel).change_policy(request)).await {
             Ok(Ok(policy)) => Ok(policy.into_inner().invited),

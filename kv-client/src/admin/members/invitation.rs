@@ -8,7 +8,7 @@ use kv_proto::v1::{InviteRequest, cluster_client::ClusterClient};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    admin::users::error_of,
+    admin::users::{connect, error_of},
     model::error::{Error, ErrorKind, Outcome, Result},
     net::cluster::Cluster,
 };
@@ -45,10 +45,7 @@ pub(crate) async fn invite(cluster: &Cluster, host: &str, deadline: Instant) -> 
 }
 
 async fn send_invitation(cluster: &Cluster, node: NodeId, host: &str) -> Result<()> {
-    let address = cluster.routing.address(node).unwrap_or_default();
-    let channel = cluster.dialer.channel(&address).await;
-    let channel =
-        channel.map_err(|reason| Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")))?;
+    let channel = connect(cluster, node).await?;
     let request = cluster.dialer.request(InviteRequest { host: host.to_owned() });
     ClusterClient::new(channel).invite(request).await.map(drop).map_err(|status| error_of(node, &status))
 }

@@ -259,10 +259,8 @@ fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeI
         (None, false) => return Err(no_replica_error(shard, from)),
         (Some(_), true) => {
             let name = shard_names(&[shard.shard]);
-            return Err(invalid(format!(
-                "node {to} has a replica of {name} already; it has replicas on {}",
-                describe_placement(shard)
-            )));
+            let placement = node_names(&nodes);
+            return Err(invalid(format!("node {to} has a replica of {name} already; it has replicas on {placement}")));
         }
         (Some(place), false) => nodes[place] = to,
     }
@@ -271,14 +269,8 @@ fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeI
 
 fn no_replica_error(shard: &Shard, node: NodeId) -> Error {
     let name = shard_names(&[shard.shard]);
-    invalid(format!(
-        "node {node} has no replica of {name}, or is about to lose it; it has replicas on {}",
-        describe_placement(shard)
-    ))
-}
-
-fn describe_placement(shard: &Shard) -> String {
-    node_names(&shard.planned_nodes())
+    let placement = node_names(&shard.planned_nodes());
+    invalid(format!("node {node} has no replica of {name}, or is about to lose it; it has replicas on {placement}"))
 }
 
 fn check_accepts_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {

@@ -42,7 +42,8 @@ impl<'a> RaftGroupStatus<'a> {
         statuses.into_iter().map(|(shard, statuses)| (shard, Self::new(&statuses))).collect()
     }
 
-    fn new(statuses: &[&'a v1::ShardStatus]) -> Self {
+    /// Returns the state of a Raft group, given the statuses that its replicas reported.
+    pub(super) fn new(statuses: &[&'a v1::ShardStatus]) -> Self {
         let statuses = statuses.iter().copied();
         let newest = statuses.clone().max_by_key(|statuses| (statuses.term, statuses.leader));
         let leader_status =

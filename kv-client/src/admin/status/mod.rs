@@ -28,6 +28,7 @@ use kv_proto::{
 use tokio::time::timeout;
 
 use self::{
+    diagnosis::RaftGroupStatus,
     layout::Layout,
     report::{
         ClusterStatus, Followed, NodeDetail, NodeQueryResult, NodeResponse, NodeStatus, ReplicaReport, ReplicaStatus,
@@ -213,31 +214,18 @@ pub(super) fn detail(
 }
 
 fn shard(shard: ShardId, places: &[NodeId], replicas: &BTreeMap<(ShardId, NodeId), &v1::ShardStatus>) -> ShardStatus {
-    let reported: Vec<_> = places.iter().map(|node| (*node, replicas.get(&(shard, *node)).copied())).collect();
-    let newest =
-        reported.iter().filter_map(|(_, reported)| *reported).max_by_key(|reported| (reported.term, reported.leader));
-    let commit =
-        reported.iter().filter_map(|(_, reported)| *reported).map(|reported| reported.commit).max().unwrap_or(0);
-    let leader_status = reported
-        .iter()
-        .filter_map(|(_, reported)| *reported)
-        .filter(|reported| reported.role() == v1::ReplicaRole::Leader);
-    let leader_status = leader_status.max_by_key(|reported| reported.term);
-    ShardStatus {
-        shard,
-        owner: places.first().copied(),
-        leader: newest.filter(|reported| reported.leader != 0).map(|reported| NodeId(reported.leader)),
-        term: newest.map_or(0, |reported| reported.term),
-        commit,
-        replicas: reported
-            .into_iter()
-            .map(|(node, reported)| ReplicaStatus {
-                node,
-                report: reported.map(|reported| replica(reported, commit)),
-                followed: leader_status.and_then(|leader_status| follower_progress(leader_status, node)),
-            })
-            .collect(),
-    }
+    let status_on = |node: NodeId| replicas.get(&(shard, node)).copied();
+    let statuses: Vec<_> = places.iter().filter_map(|node| status_on(*node)).collect();
+    let RaftGroupStatus { leader, leader_status } = RaftGroupStatus::new(&statuses);
+    let term = statuses.iter().map(|status| status.term).max().unwrap_or(0);
+    let commit = statuses.iter().map(|status| status.commit).max().unwrap_or(0);
+
+    let replicas = places.iter().map(|&node| ReplicaStatus {
+        node,
+        report: status_on(node).map(|status| replica(status, commit)),
+        followed: leader_status.and_then(|leader_status| follower_progress(leader_status, node)),
+    });
+    ShardStatus { shard, owner: places.first().copied(), leader, term, commit, replicas: replicas.collect() }
 }
 
 fn follower_progress(leader_status: &v1::ShardStatus, node: NodeId) -> Option<Followed> {

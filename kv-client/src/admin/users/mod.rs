@@ -25,7 +25,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome, Result},
         types::{Secret, TIMEOUT_MAX},
     },
-    net::convert,
+    net::{cluster::Cluster, convert},
 };
 
 /// Delay before retrying a failed request on the next node.
@@ -233,19 +233,18 @@ impl Admin {
         let deadline = Instant::now() + timeout;
         let mut last = Error::not_applied(ErrorKind::Unavailable, "no node answers");
         for node in nodes.iter().cycle().take_while(|_| Instant::now() < deadline) {
-            let address = cluster.routing.address(*node).unwrap_or_default();
             let mut request = cluster.dialer.request(message.clone());
             let wait = deadline.saturating_duration_since(Instant::now());
             request.set_timeout(if changes { wait + CONFIRM_WAIT } else { wait });
 
             // Only a change can have an unknown outcome. A failed read never applies anything.
-            let error = match cluster.dialer.channel(&address).await {
+            let error = match connect(cluster, *node).await {
                 Ok(channel) => match call(AccessClient::new(channel), request).await {
                     Ok(answer) => return Ok(answer.into_inner()),
                     Err(status) if changes => error_of(*node, &status),
                     Err(status) => error_of(*node, &status).with_outcome(Outcome::NotApplied),
                 },
-                Err(reason) => Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")),
+                Err(error) => error,
             };
 
             if !error.is_retryable() {
@@ -260,6 +259,13 @@ impl Admin {
             format!("this needs the meta shard's leader, but none served the request: {last}"),
         ))
     }
+}
+
+/// Opens a connection to a node for an admin request. Fails with `Unavailable` if the node can't be reached.
+pub(super) async fn connect(cluster: &Cluster, node: NodeId) -> Result<Channel> {
+    let address = cluster.routing.address(node).unwrap_or_default();
+    let channel = cluster.dialer.channel(&address).await;
+    channel.map_err(|reason| Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")))
 }
 
 /// Converts the gRPC status of a failed user management call to an error.
