@@ -117,8 +117,12 @@ pub(crate) fn bytes_bar(doing: &'static str, total: Option<u64>) -> ProgressBar 
 }
 
 fn styled(bar: ProgressBar, doing: &'static str, template: &str) -> ProgressBar {
-    let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
-    bar.with_style(style).with_prefix(doing).with_finish(ProgressFinish::AndClear)
+    bar.with_style(style(template)).with_prefix(doing).with_finish(ProgressFinish::AndClear)
+}
+
+/// Returns the style of all of `kv`'s progress bars, with the layout of an `indicatif` template.
+pub(crate) fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ")
 }
 
 /// Displays an operation's progress on standard error, as a bar on a terminal and as log lines otherwise.
@@ -138,12 +142,8 @@ type ProgressKey = (usize, Vec<Step>);
 
 impl Display {
     pub(crate) fn new(what: &str) -> Self {
-        let bar = stderr().is_terminal().then(|| {
-            let style = ProgressStyle::with_template("{prefix} [{bar:30}] {wide_msg}").expect("the template is valid");
-            let bar = ProgressBar::new(100).with_prefix(what.to_owned());
-            bar.set_style(style.progress_chars("=> "));
-            bar
-        });
+        let style = style("{prefix} [{bar:30}] {wide_msg}");
+        let bar = stderr().is_terminal().then(|| ProgressBar::new(100).with_style(style).with_prefix(what.to_owned()));
         Self { bar, last: None, quiet_until: Instant::now() + FIRST_LINE_AFTER }
     }
 

@@ -135,9 +135,9 @@ async fn measure_fixed_count(
 async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<Measurement>, UsageSample), Exit> {
     let warming = Progress::of_time(options.warm_up);
     warming.phase("warming up".to_owned());
-    let mut should_continue = measure_window(load, options.warm_up, &warming).await.1;
+    let (_, uninterrupted) = measure_window(load, options.warm_up, &warming).await;
     warming.clear();
-    if !should_continue {
+    if !uninterrupted {
         return Err(Exit::Failure("interrupted before anything was measured".to_owned()));
     }
 
@@ -150,8 +150,7 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
         let after = UsageSample::take(&target.client).await?;
         measured.push(Measurement { window, usage: Usage::between(&before, &after) });
         before = after;
-        should_continue &= uninterrupted;
-        if !should_continue {
+        if !uninterrupted {
             break;
         }
     }

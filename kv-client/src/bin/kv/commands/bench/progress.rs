@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use kv_client::load::Load;
+
+use crate::output::progress::style;
 
 /// Interval between updates of the benchmark's progress bar.
 pub(super) const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
@@ -18,19 +20,12 @@ pub(super) struct Progress {
 impl Progress {
     /// Creates a progress bar for a measurement that runs for `length`.
     pub(super) fn of_time(length: Duration) -> Self {
-        let bar = ProgressBar::new(u64::try_from(length.as_millis()).unwrap_or(u64::MAX));
-        Self { bar, is_time: true }.styled()
+        Self { bar: bar(u64::try_from(length.as_millis()).unwrap_or(u64::MAX)), is_time: true }
     }
 
     /// Creates a progress bar for a measurement of `count` operations.
     pub(super) fn of_operations(count: u64) -> Self {
-        Self { bar: ProgressBar::new(count), is_time: false }.styled()
-    }
-
-    fn styled(self) -> Self {
-        let style = ProgressStyle::with_template("{prefix} [{bar:30}] {msg}").expect("the template is valid");
-        self.bar.set_style(style.progress_chars("=> "));
-        self
+        Self { bar: bar(count), is_time: false }
     }
 
     /// Labels the progress bar with a new phase, and resets its position to zero.
@@ -55,4 +50,8 @@ impl Progress {
     pub(super) fn clear(&self) {
         self.bar.finish_and_clear();
     }
+}
+
+fn bar(length: u64) -> ProgressBar {
+    ProgressBar::new(length).with_style(style("{prefix} [{bar:30}] {msg}"))
 }

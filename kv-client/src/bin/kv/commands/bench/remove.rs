@@ -2,7 +2,7 @@
 
 use std::future::IntoFuture;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_client::load::{Kv, Plan};
 
 use crate::output::exit::Exit;
@@ -14,21 +14,13 @@ use crate::output::exit::Exit;
 pub(super) async fn keys(targets: &[Kv], plan: &Plan, used: u64) -> Result<(), Exit> {
     let clients = targets.iter().map(|target| &target.client).cycle();
     let deletes = (0..used).zip(clients).map(|(number, client)| client.delete(plan.keys.key(number)).into_future());
-    let mut deletes = stream::iter(deletes).buffer_unordered(plan.out as usize);
-    let mut interrupt = std::pin::pin!(crate::signals::ctrl_c());
-    loop {
-        let deleted = tokio::select! {
-            deleted = deletes.next() => deleted,
-            _interrupted = &mut interrupt => {
-                return Err(Exit::Failure("interrupted before all keys of the benchmark were deleted".to_owned()));
-            }
-        };
-        match deleted {
-            None => return Ok(()),
-            Some(Ok(_receipt)) => {}
-            Some(Err(error)) => {
-                return Err(Exit::Failure(format!("not all keys of the benchmark could be deleted: {error}")));
-            }
-        }
-    }
+    let deletes = stream::iter(deletes).buffer_unordered(plan.out as usize);
+    let failure = tokio::select! {
+        deleted = deletes.try_for_each(|_receipt| async { Ok(()) }) => match deleted {
+            Ok(()) => return Ok(()),
+            Err(error) => format!("not all keys of the benchmark could be deleted: {error}"),
+        },
+        () = crate::signals::ctrl_c() => "interrupted before all keys of the benchmark were deleted".to_owned(),
+    };
+    Err(Exit::Failure(failure))
 }

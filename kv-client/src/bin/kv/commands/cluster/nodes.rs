@@ -116,18 +116,11 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
         NodeCommand::Drain { node, wait, cancel: false } => {
             let begun = format!("node {node} is being drained");
             let done = format!("node {node} holds no replica any more");
-            submit(admin.drain(node), wait, OperationMessages { begun, done, status_command: "kv node list" }, output)
-                .await
+            submit(admin.drain(node), wait, messages(begun, done), output).await
         }
         NodeCommand::Drain { node, wait, cancel: true } => {
             let done = format!("node {node} takes replicas again");
-            submit(
-                admin.cancel_drain(node),
-                wait,
-                OperationMessages { begun: done.clone(), done, status_command: "kv node list" },
-                output,
-            )
-            .await
+            submit(admin.cancel_drain(node), wait, messages(done.clone(), done), output).await
         }
         NodeCommand::Remove { nodes, yes, cancel, wait } => {
             let layout = admin.layout().await?;
@@ -140,6 +133,11 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
             }
         }
     }
+}
+
+/// Returns the messages for an operation whose progress `kv node list` shows.
+fn messages(begun: String, done: String) -> OperationMessages {
+    OperationMessages { begun, done, status_command: "kv node list" }
 }
 
 /// Cancels the removal of the given nodes. Nodes that are not being removed, such as drained or dead ones, are left
@@ -165,15 +163,7 @@ async fn cancel_removal(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>,
     match leaving.last().filter(|_| wait.is_some()) {
         // Waiting for the last node is enough, because the cluster only marks nodes as having their share once no
         // replica is moving.
-        Some(last) => {
-            submit(
-                admin.cancel_drain(*last),
-                wait,
-                OperationMessages { begun: done.clone(), done, status_command: "kv node list" },
-                output,
-            )
-            .await
-        }
+        Some(last) => submit(admin.cancel_drain(*last), wait, messages(done.clone(), done), output).await,
         None => report(&done, true, output),
     }
 }
@@ -248,12 +238,9 @@ async fn remove(
     }
 
     let nodes_are = nodes_with_verb(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
-    let messages = OperationMessages {
-        begun: format!("{nodes_are} being removed"),
-        done: format!("{nodes_are} removed"),
-        status_command: "kv node list",
-    };
-    submit(removal, wait, messages, output).await
+    let begun = format!("{nodes_are} being removed");
+    let done = format!("{nodes_are} removed");
+    submit(removal, wait, messages(begun, done), output).await
 }
 
 /// Asks the user to confirm a node removal that reduces the fault tolerance of some shards. Fails if the user declines,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use kv_client::{
     NodeId, ShardId,
-    admin::{Layout, Shard},
+    admin::{Layout, Shard, format::shard_names},
 };
 use serde_json::{Value, json};
 
@@ -89,7 +89,7 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
                 && !known.nodes().contains(&from)
                 && known.nodes().contains(&to)
             {
-                let name = sentence_name(shard);
+                let name = shard_names(&[shard]);
                 let message = format!("nothing to move: node {to} has a replica of {name}, and node {from} has none");
                 return report(&message, true, output);
             }
@@ -100,14 +100,14 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
                 eprintln!("this puts more replicas into one zone; the cluster will spread them again");
             }
 
-            let replica = format!("the replica of {}", sentence_name(shard));
+            let replica = format!("the replica of {}", shard_names(&[shard]));
             let begun = format!("{replica} moves from node {from} to node {to}");
             let done = format!("{replica} is on node {to}");
             submit(admin.move_replica(shard, from, to), wait, OperationMessages { begun, done, status_command }, output)
                 .await
         }
         ShardCommand::Split { shard, again, once, wait } => {
-            let name = sentence_name(shard);
+            let name = shard_names(&[shard]);
             let layout = admin.layout().await?;
             let is_over = layout.shard(shard).is_some_and(|known| known.splits_into.is_none());
             let is_last = |half: &ShardId| layout.shards.last().is_some_and(|last| last.shard == *half);
@@ -123,22 +123,13 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
             submit(admin.split(shard), wait, OperationMessages { begun, done, status_command }, output).await
         }
         ShardCommand::Transfer { shard, to, wait } => {
-            let name = sentence_name(shard);
+            let name = shard_names(&[shard]);
             let begun = format!("node {to} will lead {name}");
             let done = format!("node {to} leads {name}");
-            submit(
-                admin.transfer_leadership(shard, to),
-                wait,
-                OperationMessages { begun, done, status_command },
-                output,
-            )
-            .await
+            let transfer = admin.transfer_leadership(shard, to);
+            submit(transfer, wait, OperationMessages { begun, done, status_command }, output).await
         }
     }
-}
-
-fn sentence_name(shard: ShardId) -> String {
-    if shard == META { "the meta shard".to_owned() } else { format!("shard {shard}") }
 }
 
 fn as_table(layout: &Layout) -> String {
