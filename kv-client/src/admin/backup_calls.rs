@@ -2,7 +2,7 @@
 //!
 //! The client's regular connections carry only batch streams, and its router retries a single call to a single shard. A
 //! backup step may be sent to many nodes concurrently, and its caller decides what to retry. [`Nodes`] therefore keeps
-//! its own channel to each node, and [`Retries`] only provides the backoff between attempts.
+//! its own channel to each node, and `Retries` only provides the backoff between attempts.
 
 use std::{
     collections::BTreeMap,
@@ -33,10 +33,12 @@ use tokio::{
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use super::activity::Activity;
-pub use crate::model::poison::lock;
 use crate::{
     api::client::Client,
-    model::types::{KeyEntry, Revision, TIMEOUT_MAX},
+    model::{
+        poison::lock,
+        types::{KeyEntry, Revision, TIMEOUT_MAX},
+    },
     net::{cluster::Cluster, convert},
 };
 
@@ -53,7 +55,7 @@ const TIMEOUT_MESSAGE: &str = "no answer in time";
 pub struct Nodes {
     cluster: Arc<Cluster>,
     /// Timeout for one backup step, including retries.
-    pub patience: Duration,
+    pub(crate) patience: Duration,
     channels: Mutex<BTreeMap<NodeId, Arc<OnceCell<Channel>>>>,
     /// The node that is believed to lead each shard. The next backup request for the shard goes to that node, or to the
     /// shard's preferred leader if there is no entry.
@@ -62,7 +64,7 @@ pub struct Nodes {
 }
 
 /// Retry and backoff state for one request of a backup or restore.
-pub struct Retries<'a> {
+pub(crate) struct Retries<'a> {
     nodes: &'a Nodes,
     until: Instant,
     retries: u32,
@@ -78,13 +80,13 @@ impl Nodes {
     }
 
     /// Returns the id of the cluster that the nodes belong to.
-    pub fn cluster_id(&self) -> ClusterId {
+    pub(crate) fn cluster_id(&self) -> ClusterId {
         self.cluster.routing.cluster()
     }
 
     /// Calls `inspect` with the client's shard map. Fails with `StaleEpoch` if there is no map or `inspect` returns
     /// `None`.
-    pub fn with_map<T>(&self, inspect: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
+    pub(crate) fn with_map<T>(&self, inspect: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
         let found = self.cluster.routing.router().checked_map().and_then(inspect);
         found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "a shard is missing from the shard map"))
     }
@@ -95,7 +97,7 @@ impl Nodes {
     }
 
     /// Returns the retry state for a new request of a backup or restore. The retry timeout starts now.
-    pub fn retries(&self) -> Retries<'_> {
+    pub(crate) fn retries(&self) -> Retries<'_> {
         Retries { nodes: self, until: Instant::now() + self.patience, retries: 0 }
     }
 
@@ -143,13 +145,13 @@ impl Nodes {
     }
 
     /// Records `node` as the likely leader of `shard`, so that it receives the next call for that shard.
-    pub fn expect_leader(&self, shard: ShardId, node: NodeId) {
+    pub(crate) fn expect_leader(&self, shard: ShardId, node: NodeId) {
         lock(&self.leaders).insert(shard, node);
     }
 
     /// Sends one request to the likely leader of a shard, without retries. If the error suggests trying another node,
     /// the next call goes to the leader named in the error, or else to the next replica.
-    pub async fn call_leader<M, A, F: Future<Output = Result<Response<A>, Status>>>(
+    pub(crate) async fn call_leader<M, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
         shard: ShardId,
         message: M,
@@ -209,12 +211,12 @@ pub fn key_entry(key: Bytes, value: Bytes, revision: Revision, ttl: Option<Durat
 }
 
 /// Restores a user from a backup, including the user's tokens.
-pub async fn restore_user(client: &Client, user: &User) -> crate::model::error::Result<()> {
+pub(crate) async fn restore_user(client: &Client, user: &User) -> crate::model::error::Result<()> {
     client.admin().change(&user.name, Change::Restore(user.encode().into())).await.map(drop)
 }
 
 /// Returns the backoff to use before retrying a request that an overloaded node rejected.
-pub fn overload_pause(refusal: &Error) -> Duration {
+pub(crate) fn overload_pause(refusal: &Error) -> Duration {
     Duration::from_millis(refusal.retry_after_ms().unwrap_or(0) / 2).clamp(OVERLOAD_BACKOFF, BACKOFF_MAX)
 }
 
@@ -224,7 +226,7 @@ impl Retries<'_> {
     ///
     /// # Errors
     /// Returns `error` if it is not retryable or the retry timeout has expired.
-    pub async fn after(&mut self, error: Error) -> Result<(), Error> {
+    pub(crate) async fn after(&mut self, error: Error) -> Result<(), Error> {
         match Remedy::of(error.kind()) {
             _ if Instant::now() >= self.until => return Err(error),
             Remedy::Nothing => return Err(error),

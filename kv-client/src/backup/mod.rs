@@ -18,8 +18,6 @@
 //! # }
 //! ```
 
-// The `kv` binary compiles this module as one of its own, so the module must refer to the client through `kv_client`
-// paths.
 mod cut;
 mod entries;
 mod error;

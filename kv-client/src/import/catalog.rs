@@ -22,7 +22,7 @@ const CONCURRENT_LOOKUPS_MAX: usize = 64;
 /// An inventory of the topics and blobs in a backup or export. It also tracks which of their keys are selected to be
 /// restored.
 #[derive(Debug, Default)]
-pub struct Catalog {
+pub(crate) struct Catalog {
     topics: BTreeMap<Name, TopicKeys>,
     buckets: BTreeMap<String, BucketKeys>,
 }
@@ -53,25 +53,25 @@ struct UploadKeys {
 /// The topics and blobs that a restore will write. Also records which of them are missing from the cluster, and which
 /// would overwrite existing data.
 #[derive(Debug, Default)]
-pub struct Chosen {
+pub(crate) struct Chosen {
     topics: BTreeMap<Name, u64>,
     /// The blobs to write, keyed by bucket name and upload id.
     blobs: BTreeMap<(String, UploadId), Blob>,
     /// Total number of keys in the topics and blobs that are to be restored and don't exist in the cluster.
-    pub missing_keys: u64,
+    pub(crate) missing_keys: u64,
     /// Total number of keys in the blobs that the restore skips because the cluster already has a different blob under
     /// the same name. Blobs are only skipped for this reason if `compare` is called with `only_missing`.
-    pub present_keys: u64,
+    pub(crate) present_keys: u64,
     /// The manifest keys of the cluster's blobs that the restore would overwrite.
-    pub overwritten: BTreeSet<Bytes>,
+    pub(crate) overwritten: BTreeSet<Bytes>,
     /// A human-readable message for each topic or blob that was selected but can't be written.
-    pub left_out: Vec<String>,
+    pub(crate) left_out: Vec<String>,
 }
 
 impl Catalog {
     /// Adds one entry of a backup or export to the catalog. Returns whether the entry is [part of a topic or
     /// blob](super::is_part).
-    pub fn note(&mut self, key: &[u8], value: &Bytes, is_selected: bool) -> bool {
+    pub(crate) fn note(&mut self, key: &[u8], value: &Bytes, is_selected: bool) -> bool {
         if let Some((name, role)) = TopicKey::of(key, value) {
             let topic = self.topics.entry(name).or_default();
             topic.parts.record(&role, value);
@@ -99,7 +99,7 @@ impl Catalog {
 
     /// Returns the topics and blobs to restore: those that are selected and complete. Any that are selected but
     /// incomplete are reported in the result's `left_out` field.
-    pub fn choose(self) -> Chosen {
+    pub(crate) fn choose(self) -> Chosen {
         let mut chosen = Chosen::default();
         for (name, TopicKeys { parts, selected }) in self.topics.into_iter().filter(|(_, topic)| topic.selected > 0) {
             if selected < parts.keys {
@@ -146,7 +146,7 @@ impl Chosen {
     /// Compares the topics and blobs to be restored with the cluster's contents, and excludes topics that already
     /// exist. If `only_missing` is set, also excludes each blob for which the cluster has a different blob of the same
     /// name.
-    pub async fn compare(&mut self, client: &Client, only_missing: bool) -> Result<()> {
+    pub(crate) async fn compare(&mut self, client: &Client, only_missing: bool) -> Result<()> {
         for (name, keys) in std::mem::take(&mut self.topics) {
             if !TopicImport::new(client, name.clone(), false).exists().await? {
                 self.missing_keys += keys;
@@ -178,18 +178,18 @@ impl Chosen {
     }
 
     /// Returns the total number of keys in the topics and blobs to be restored.
-    pub fn keys(&self) -> u64 {
+    pub(crate) fn keys(&self) -> u64 {
         self.topics.values().sum::<u64>() + self.blobs.values().map(|blob| 1 + blob.pieces()).sum::<u64>()
     }
 
     /// Returns whether the restore includes any blobs. If so, their pieces may be in any shard.
-    pub fn has_blobs(&self) -> bool {
+    pub(crate) fn has_blobs(&self) -> bool {
         !self.blobs.is_empty()
     }
 
     /// Returns whether an entry belongs to a topic or blob that will be restored. Returns `None` for an ordinary key,
     /// which is not part of any topic or blob.
-    pub fn has(&self, key: &[u8], value: &Bytes) -> Option<bool> {
+    pub(crate) fn has(&self, key: &[u8], value: &Bytes) -> Option<bool> {
         if let Some((name, _)) = TopicKey::of(key, value) {
             return Some(self.topics.contains_key(&name));
         }

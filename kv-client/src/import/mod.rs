@@ -2,7 +2,7 @@
 //!
 //! Most keys are independent and are written with a plain put. The keys of a topic or a blob are only meaningful
 //! together, so an [`Import`] either makes the topic or blob visible as a whole, or skips it and reports that. A
-//! [`Catalog`] determines in advance which ones would be skipped.
+//! `Catalog` determines in advance which ones would be skipped.
 
 mod catalog;
 
@@ -19,8 +19,8 @@ use bytes::Bytes;
 use kv_common::text::shown;
 use kv_core::topic::{Name, TOPICS};
 
-pub use self::catalog::{Catalog, Chosen};
-pub use crate::api::topics::import::{needed_level, with_new_topic_id};
+pub(crate) use self::catalog::{Catalog, Chosen};
+pub(crate) use crate::api::topics::import::{needed_level, with_new_topic_id};
 use crate::{
     api::{
         client::Client,
@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The key prefix under which WebSocket tickets are stored.
-pub const TICKETS: &[u8] = b"tickets/";
+pub(crate) const TICKETS: &[u8] = b"tickets/";
 
 /// Returns whether `key` stores a WebSocket ticket. Tickets are named by a SHA-256 hash, which distinguishes them from
 /// an application's own keys under `tickets/`.
@@ -57,7 +57,7 @@ pub fn may_have_parts(prefix: &[u8]) -> bool {
 }
 
 /// The message for the topics and blobs of an import or restore that adds a prefix.
-pub const PARTS_NOT_PREFIXED: &str = "topics and blobs are left out, since they only work under their own keys; to \
+pub(crate) const PARTS_NOT_PREFIXED: &str = "topics and blobs are left out, since they only work under their own keys; to \
     copy them, select only topics/ or blobs/, and leave out --add-prefix";
 
 /// Validates a prefix to put before every key. It must not change a key's hash tag, or turn a key into a record of a

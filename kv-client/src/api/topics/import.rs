@@ -164,7 +164,7 @@ fn decode_head(value: &Bytes) -> Option<Head> {
 /// Delayed messages, scheduled retries and ordered topics need level 4, or the messages or their ordering would be
 /// lost. Records that list the message offsets for which a partition's metadata has no space need level 5, or those
 /// messages would never reach a consumer group.
-pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
+pub(crate) fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     match Partition::of_key(key)?.1 {
         KeyKind::Index | KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
         KeyKind::Slot(_) => Some(Level::TOPIC_TIMERS),
@@ -181,7 +181,7 @@ pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
 ///
 /// The upper half of the id stays the same, so a repeated import can tell an earlier copy of its topic from an
 /// unrelated topic with the same name.
-pub fn with_new_topic_id(key: &[u8], value: Bytes, salt: u32) -> Bytes {
+pub(crate) fn with_new_topic_id(key: &[u8], value: Bytes, salt: u32) -> Bytes {
     let kind = match TopicKey::of(key, &value) {
         Some((_, TopicKey::OfPartition(_, kind))) => kind,
         Some((name, TopicKey::Settings)) => {
