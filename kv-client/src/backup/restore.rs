@@ -397,7 +397,7 @@ async fn record_on_shard(
 }
 
 /// Fails if the cluster's feature level is too low for the topic records in `batch`. Restoring them anyway could lose
-/// data: for example, an older cluster would silently drop delayed messages when they become due.
+/// data: for example, a cluster at a lower level would silently drop delayed messages when they become due.
 fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
     let needs = batch.iter().filter_map(|entry| Some((needed_level(&entry.key, &entry.value)?, &entry.key)));
     let Some((needed, key)) = needs.max() else { return Ok(()) };

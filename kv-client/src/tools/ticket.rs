@@ -41,8 +41,7 @@ pub struct Rights {
     pub read: Vec<String>,
     /// The key prefixes that the holder may write.
     pub write: Vec<String>,
-    /// Individual keys that the holder may read. Omitted from the JSON when empty, because release 0.1.4 rejects
-    /// tickets that have this field.
+    /// Individual keys that the holder may read. Omitted from the JSON when empty.
     #[serde(alias = "readKeys", skip_serializing_if = "Vec::is_empty")]
     pub read_keys: Vec<String>,
     /// Individual keys that the holder may write.

@@ -221,7 +221,7 @@ impl Submitter<'_> {
     }
 
     /// Transfers leadership of a shard to `to` and makes that node the preferred leader, because leadership would
-    /// otherwise return to the current preferred leader. Clusters running an older version can't change the preferred
+    /// otherwise return to the current preferred leader. A cluster below feature level 2 can't change the preferred
     /// leader.
     async fn transfer_leadership(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Goal> {
         let known = layout.known_shard(shard)?;

@@ -83,15 +83,14 @@ impl Layout {
         let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
         let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
 
-        // A node that is not bootstrapped yet, or that runs an older build, reports a replication factor of 0.
+        // A node that is not bootstrapped yet reports a replication factor of 0.
         let bootstrapped = answers.values().map(|answer| &answer.status).filter(|status| status.replication > 0);
         let newest_bootstrapped = bootstrapped.max_by_key(|status| status.settings_version);
 
         let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
         let seconds = notes.backup_seconds;
         let restore = restore_from_wire(notes.restore);
-        // After a disaster recovery, a shard may be closed for a restore that the meta shard has no record of. Older
-        // nodes only report the restore recorded in the meta shard.
+        // After a disaster recovery, a shard may be closed for a restore that the meta shard has no record of.
         let restoring = restore.is_running().then_some(restore.backup);
         let restoring = restoring.or_else(|| groups.values().find_map(|group| group.leader_status?.restoring));
 

@@ -118,8 +118,9 @@ impl Topic {
         }
         self.check_name_is_free().await?;
 
-        // Probe the feature level first. Older nodes would accept the transaction, but then fail to use the topic or
-        // ignore its options, whereas they reject these commands. Each shard raises its level independently.
+        // Probe the feature level first. A shard whose level is too low would accept the transaction, but then fail to
+        // use the topic or ignore its options, whereas it rejects these commands. Each shard raises its level
+        // independently.
         let (probed, probe) = if has_extra {
             (&partitions[..], TopicAction::Tune(extra.tuning))
         } else {

@@ -50,8 +50,7 @@ pub(crate) struct Options {
     /// with bounded increments, transactions that read one key, watches, locks with fencing, and key expiry.
     ///
     /// The calls of these workloads don't appear in the history or the HTML report. The workloads ignore --tasks,
-    /// --pause-ms and --keys, and --patient doesn't count their failed calls as violations. Can't be used if --older is
-    /// release 0.1.0, which doesn't support these operations.
+    /// --pause-ms and --keys, and --patient doesn't count their failed calls as violations.
     #[arg(long)]
     pub(crate) data: bool,
     /// Also check publishing to, subscribing to and consuming from topics. Can't be used with --older.

@@ -108,8 +108,7 @@ pub(crate) struct Arguments {
     /// one key, watches, locks with fencing, and key expiry.
     ///
     /// These six workloads check invariants rather than linearizability. Their calls are not saved in FILE, so they
-    /// can't be checked again later. Their keys start with kv-check/ and are deleted afterwards. Every node must run a
-    /// release newer than 0.1.0.
+    /// can't be checked again later. Their keys start with kv-check/ and are deleted afterwards.
     #[arg(long, requires = "live", conflicts_with = "generate")]
     data: bool,
     /// With --cluster: also check publishing, subscribing and consuming. This creates two topics named kv-check.*, and

@@ -97,7 +97,7 @@ impl DataLoad {
     /// workload is selected.
     ///
     /// # Errors
-    /// Fails if the setup fails, for example because a node runs release 0.1.0, which doesn't support transactions.
+    /// Fails if the initial accounts or topics can't be created.
     pub async fn start(clients: &[Client], chosen: WorkloadSelection, seed: u64) -> Result<Option<Self>, String> {
         let has_publishes = !chosen.publish_dialers.is_empty();
         if !(chosen.data || chosen.topics || has_publishes || chosen.snapshots) {
