@@ -57,8 +57,8 @@ pub fn may_have_parts(prefix: &[u8]) -> bool {
 }
 
 /// The message for the topics and blobs of an import or restore that adds a prefix.
-pub(crate) const PARTS_NOT_PREFIXED: &str = "topics and blobs are left out, since they only work under their own keys; to \
-    copy them, select only topics/ or blobs/, and leave out --add-prefix";
+pub(crate) const PARTS_NOT_PREFIXED: &str = "topics and blobs are left out, since they only work under their own \
+    keys; to copy them, select only topics/ or blobs/, and leave out --add-prefix";
 
 /// Validates a prefix to put before every key. It must not change a key's hash tag, or turn a key into a record of a
 /// topic, blob or ticket.
