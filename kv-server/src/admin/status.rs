@@ -45,13 +45,7 @@ pub(crate) async fn node_status(shared: &Shared) -> Result<v1::StatusResponse, E
         usage: Some(v1::Usage {
             log_syncs: report.log_syncs,
             log_written_bytes: report.log_written_bytes,
-            process: process_usage::of_this_process().map(|usage| v1::ProcessUsage {
-                process: usage.process,
-                started: usage.started,
-                cpu_micros: usage.cpu_micros,
-                voluntary_switches: usage.voluntary_switches,
-                resident_bytes: usage.resident_bytes,
-            }),
+            process: process_usage::of_this_process(),
         }),
         commit: option_env!("KV_COMMIT").unwrap_or_default().to_owned(),
         caught_up: Some(report.caught_up),

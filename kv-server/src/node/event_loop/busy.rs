@@ -6,7 +6,8 @@ use std::{
 };
 
 use kv_core::io::Input;
-use rustix::time::{ClockId, clock_gettime};
+
+use crate::support::clock;
 
 /// Interval between samples of the thread's CPU time.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -28,7 +29,7 @@ impl BusyMeter {
         if self.readings.back().is_some_and(|(last, _)| now - *last < PERIOD) {
             return None;
         }
-        self.record(now, clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default())
+        self.record(now, clock::cpu())
     }
 
     fn record(&mut self, now: Instant, used: Duration) -> Option<Input> {

@@ -4,20 +4,7 @@
 //! omitted, because Linux counts whole page cache folios for every small write (550 KiB was measured for a 6 KiB
 //! block). The node counts its WAL writes itself instead.
 
-/// The resource usage of this process since it started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ProcessUsage {
-    /// The operating system's id of the process.
-    pub(crate) process: u64,
-    /// The start time of the process, in clock ticks since boot.
-    pub(crate) started: u64,
-    /// The total CPU time used by the process, in microseconds.
-    pub(crate) cpu_micros: u64,
-    /// Total number of voluntary context switches across all threads of the process.
-    pub(crate) voluntary_switches: u64,
-    /// The resident memory (RSS) of the process, in bytes.
-    pub(crate) resident_bytes: u64,
-}
+use kv_proto::v1::ProcessUsage;
 
 /// Returns the resource usage of this process, or `None` if the system doesn't report it.
 pub(crate) fn of_this_process() -> Option<ProcessUsage> {
@@ -60,8 +47,7 @@ fn read() -> procfs::ProcResult<ProcessUsage> {
 
     let stat = procfs::process::Process::myself()?.stat()?;
     let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    let cpu_micros =
-        u64::try_from(cpu.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(cpu.tv_nsec).unwrap_or(0) / 1_000;
+    let cpu_micros = std::time::Duration::try_from(cpu).unwrap_or_default().as_micros() as u64;
 
     // `/proc` only reports context switches in per-thread files, and an application that embeds a node may have
     // thousands of threads.
