@@ -1,10 +1,7 @@
 //! Writes and guards the small metadata files in the data directory while the node runs, such as the start history, the
 //! shard map and the user table.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 use kv_core::disk::{DiskError, DiskErrorKind};
 use tokio::{task::spawn_blocking, time::sleep};
@@ -20,12 +17,6 @@ use crate::{
 pub(crate) struct SmallFiles {
     guard: Arc<FileGuard>,
     open: Arc<Mutex<Option<GuardedFiles>>>,
-}
-
-impl fmt::Debug for SmallFiles {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SmallFiles").finish_non_exhaustive()
-    }
 }
 
 impl SmallFiles {

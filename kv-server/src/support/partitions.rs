@@ -3,67 +3,53 @@
 //! Each node's inbound and outbound peer connections check the link state: a connection is closed when its link is cut,
 //! and is not reopened until the link is restored. `serve` uses [`Links::default`], which allows all links.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-};
+use std::collections::BTreeSet;
 
 use kv_core::types::NodeId;
 use tokio::sync::watch;
 
-use crate::support::locks::lock;
-
 /// Controls which nodes of a cluster can communicate, for simulating network partitions. Clones share the same state,
 /// so that all nodes in a process see the same partitions.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Links {
-    cut: Arc<Mutex<BTreeSet<(NodeId, NodeId)>>>,
-    changes: watch::Sender<u64>,
-}
-
-impl Default for Links {
-    fn default() -> Self {
-        Self { cut: Arc::default(), changes: watch::Sender::new(0) }
-    }
+    /// The links that are cut, as pairs of sender and receiver.
+    cut: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
 }
 
 impl Links {
     /// Cuts all links between the nodes in `one` and the nodes in `other`, in both directions.
     pub fn partition(&self, one: &[NodeId], other: &[NodeId]) {
-        let mut cut = lock(&self.cut);
-        for a in one {
-            for b in other.iter().filter(|b| *b != a) {
-                cut.insert((*a, *b));
-                cut.insert((*b, *a));
+        self.cut.send_modify(|cut| {
+            for a in one {
+                for b in other.iter().filter(|b| *b != a) {
+                    cut.insert((*a, *b));
+                    cut.insert((*b, *a));
+                }
             }
-        }
-        drop(cut);
-        self.changes.send_modify(|count| *count += 1);
+        });
     }
 
     /// Cuts the link from `from` to `to`, leaving the opposite direction intact.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
-        lock(&self.cut).insert((from, to));
-        self.changes.send_modify(|count| *count += 1);
+        self.cut.send_if_modified(|cut| cut.insert((from, to)));
     }
 
     /// Restores all links that were cut.
     pub fn heal(&self) {
-        lock(&self.cut).clear();
-        self.changes.send_modify(|count| *count += 1);
+        self.cut.send_modify(BTreeSet::clear);
     }
 
     /// Returns whether node `from` may send to node `to`.
     #[must_use]
     pub fn allows(&self, from: NodeId, to: NodeId) -> bool {
-        !lock(&self.cut).contains(&(from, to))
+        !self.cut.borrow().contains(&(from, to))
     }
 
     /// Waits until the link from `from` to `to` is restored if `allowed` is true, or cut if it is false.
     pub(crate) async fn until(&self, from: NodeId, to: NodeId, allowed: bool) {
-        let mut changes = self.changes.subscribe();
+        let mut changes = self.cut.subscribe();
         // The sender lives as long as `self`, so this only returns once the condition holds.
-        let _closed = changes.wait_for(|_| self.allows(from, to) == allowed).await;
+        let _closed = changes.wait_for(|cut| cut.contains(&(from, to)) != allowed).await;
     }
 }
 

@@ -7,10 +7,7 @@
 use std::{
     any::Any,
     fmt,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use kv_core::{
@@ -22,7 +19,7 @@ use kv_core::{
 };
 use tokio::sync::watch;
 
-use crate::support::{caught_panic, locks::lock};
+use crate::support::caught_panic;
 
 /// The category of a node failure. Each category has its own process exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,24 +134,16 @@ pub enum Ending {
 
 /// Signals that a node must stop, and records why. A graceful shutdown can later be escalated to a kill or a failure.
 /// After the first kill or failure, the recorded reason no longer changes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StopSignal {
-    deciding: Mutex<()>,
     is_retired: AtomicBool,
     ending: watch::Sender<Option<Ending>>,
-}
-
-impl Default for StopSignal {
-    fn default() -> Self {
-        Self { deciding: Mutex::default(), is_retired: AtomicBool::new(false), ending: watch::Sender::new(None) }
-    }
 }
 
 impl StopSignal {
     /// Requests that the node stop. A graceful shutdown can later be escalated to a kill or a failure, both of which
     /// are final.
     pub(crate) fn request(&self, ending: Ending) {
-        let _deciding = lock(&self.deciding);
         self.ending.send_if_modified(|current| match current {
             None | Some(Ending::Shutdown) if current.as_ref() != Some(&ending) => {
                 *current = Some(ending);

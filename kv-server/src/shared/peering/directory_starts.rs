@@ -23,7 +23,6 @@ use crate::{
 
 /// Tracks how often this node and each peer were started on their data directories. A node that runs on a stale copy of
 /// its directory is detected by its outdated start number.
-#[derive(Debug)]
 pub(crate) struct DirectoryStarts {
     /// The start history of this node's data directory, and the last known start number of each peer. This matches the
     /// file on disk, unless the disk was too full to write it.
