@@ -71,6 +71,12 @@ struct GatewayState {
     layouts: LayoutCache,
 }
 
+/// Returns the error for a result of [`Gateway::call`] whose type doesn't match the request. The outcome is unknown,
+/// because whatever the leader did may have taken effect.
+pub(crate) fn mismatched_result() -> Error {
+    Error::unknown(ErrorKind::Internal, "the result does not match the request; the nodes may run different versions")
+}
+
 impl Gateway {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         let [calls, long_polls, pages] = std::array::from_fn(|_| forwarder(shared));

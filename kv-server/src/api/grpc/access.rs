@@ -14,12 +14,12 @@ use kv_proto::{
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
+use super::kv::{timeout_of, with_metrics};
 use crate::{
     access::{Caller, token},
     admin::{membership, user_store},
-    convert::{error_to_status, parse_timeout, rights_from_wire},
+    convert::{error_to_status, rights_from_wire},
     shared::Shared,
-    telemetry::metrics::Method,
 };
 
 /// How long a `ListUsers` request waits for the members to confirm that they stored the user table.
@@ -32,13 +32,6 @@ pub(super) struct AccessService {
     pub(super) shared: Arc<Shared>,
 }
 
-impl AccessService {
-    async fn with_metrics<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
-        let counted = self.shared.metrics.requests.call(Method::Other);
-        counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
-    }
-}
-
 /// Handlers for the `Access` gRPC service.
 impl AccessService {
     pub(super) async fn change_user(
@@ -47,7 +40,7 @@ impl AccessService {
     ) -> Result<Response<v1::ChangeUserResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let deadline = deadline_of(&request);
-        self.with_metrics(async {
+        with_metrics(&self.shared, async {
             let (token, change) = change_of(request.into_inner())?;
             Ok(v1::ChangeUserResponse { token, ..user_store::change(&self.shared, &caller, change, deadline).await? })
         })
@@ -60,7 +53,7 @@ impl AccessService {
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let deadline = deadline_of(&request);
-        self.with_metrics(async {
+        with_metrics(&self.shared, async {
             let store = user_store::read(&self.shared, &caller, false).await?;
             let unconfirmed =
                 user_store::unconfirmed_members(&self.shared, &store, deadline.min(Instant::now() + LIST_WAIT)).await;
@@ -74,7 +67,7 @@ impl AccessService {
         request: Request<v1::ListActsRequest>,
     ) -> Result<Response<v1::ListActsResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        self.with_metrics(async {
+        with_metrics(&self.shared, async {
             Ok(v1::ListActsResponse { acts: user_store::read(&self.shared, &caller, true).await?.acts })
         })
         .await
@@ -113,8 +106,7 @@ impl AccessService {
 /// Returns the deadline for responding to a user management request. Meeting it matters because the response may carry
 /// a newly generated token, which would be lost if the client had already timed out.
 fn deadline_of<T>(request: &Request<T>) -> Instant {
-    let named = request.metadata().get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
-    Instant::now() + named.unwrap_or(DEADLINE_MAX).min(DEADLINE_MAX)
+    Instant::now() + timeout_of(request.metadata()).unwrap_or(DEADLINE_MAX).min(DEADLINE_MAX)
 }
 
 /// Converts a request to a user change. Also returns the newly generated token, which is empty if the change doesn't

@@ -19,13 +19,13 @@ use kv_proto::{
 };
 use tonic::{Request, Response, Status};
 
+use super::kv::with_metrics;
 use crate::{
     access::{Admission, Caller},
     admin::user_store,
-    convert::{answer_to_wire, error_to_status},
+    convert::answer_to_wire,
     shared::Shared,
     support::clock,
-    telemetry::metrics::Method,
 };
 
 /// Implements the `Backup` gRPC service.
@@ -42,7 +42,7 @@ impl BackupService {
         let caller = Caller::of(request.extensions());
         let v1::RunStepsRequest { cut, steps } = request.into_inner();
         let count = |kind| steps.iter().filter(|step| step.kind() == kind).count();
-        self.with_metrics(async {
+        with_metrics(&self.shared, async {
             if count(BackupStepKind::Read) > BACKUP_READS_MAX {
                 return Err(Error::invalid(format!("a call can read at most {BACKUP_READS_MAX} pieces")));
             }
@@ -68,7 +68,7 @@ impl BackupService {
     ) -> Result<Response<v1::NoteResponse>, Status> {
         let backup_seconds = clock::seconds().saturating_sub(request.get_ref().age_seconds);
         let notes = BackupNotes { backup_seconds, ..BackupNotes::default() };
-        self.with_metrics(self.record_note(META_SHARD, NotesUpdate { notes, ..NotesUpdate::default() })).await
+        with_metrics(&self.shared, self.record_note(META_SHARD, NotesUpdate { notes, ..NotesUpdate::default() })).await
     }
 
     pub(super) async fn note_restore(
@@ -90,7 +90,7 @@ impl BackupService {
         };
         let what = verb.map(|verb| format!("{verb} the restore of backup {:016x}", restore.backup));
 
-        self.with_metrics(async {
+        with_metrics(&self.shared, async {
             let operation = Operation::Backup(Box::new(BackupRequest::Note(note)));
             Admission::new(&self.shared.security, &caller).check(&operation)?;
             let mut response = v1::NoteResponse::default();
@@ -107,7 +107,7 @@ impl BackupService {
     ) -> Result<Response<v1::PutRestoredResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
-        self.with_metrics(async {
+        with_metrics(&self.shared, async {
             let puts = transaction_from_wire(v1::TransactRequest { mutations: request.puts, ..Default::default() })?;
             let mut operation = Operation::Backup(Box::new(BackupRequest::Put(request.restore, puts)));
             let charge = Admission::new(&self.shared.security, &caller).admit(&mut operation, UserId::NOBODY)?;
@@ -120,11 +120,6 @@ impl BackupService {
 }
 
 impl BackupService {
-    async fn with_metrics<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
-        let counted = self.shared.metrics.requests.call(Method::Other);
-        counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
-    }
-
     async fn record_note(&self, shard: ShardId, note: NotesUpdate) -> Result<v1::NoteResponse, Error> {
         let BackupAnswer::Noted(noted) = self.ask(shard, BackupRequest::Note(note)).await? else {
             return Err(unexpected_answer());

@@ -10,7 +10,6 @@ use futures_util::{
 use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
-    level::Level,
     shard_map::{CheckedMap, ShardMap, Standing},
     types::{MapVersion, NodeId, RequestId, ShardId},
     users::Need,
@@ -26,7 +25,7 @@ use crate::{
         membership::{self, AdminOperation},
         policy, status, user_store,
     },
-    convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since, unknown_call},
+    convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since},
     shared::Shared,
     support::clock,
     telemetry::metrics::Method,
@@ -183,8 +182,7 @@ impl ClusterService {
 }
 
 impl ClusterService {
-    /// Records an admin operation in the audit log and executes it. If this node doesn't support membership operations,
-    /// it responds as if the gRPC method didn't exist.
+    /// Records an admin operation in the audit log and executes it.
     async fn change(
         &self,
         request: Request<AdminOperation>,

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
 use super::{kv_stream, kv_watch::WatchStream};
 use crate::{
     access::Caller,
-    api::gateway::Gateway,
+    api::gateway::{Gateway, mismatched_result},
     convert::error_to_status,
     net::{
         accept::call_errors::{PREVIOUS_ATTEMPTS, timeout_in},
@@ -111,13 +111,18 @@ pub(super) fn forbid_retries<T>(request: &Request<T>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns the status for a result whose type doesn't match the request. The outcome is unknown, because whatever the
-/// leader did may have taken effect.
+/// Returns the status for a result whose type doesn't match the request.
 fn mismatch() -> Status {
-    error_to_status(&Error::unknown(
-        ErrorKind::Internal,
-        "the result does not match the request; the nodes may run different versions",
-    ))
+    error_to_status(&mismatched_result())
+}
+
+/// Runs an administrative call, counts it in the request metrics, and converts its result for gRPC.
+pub(super) async fn with_metrics<T>(
+    shared: &Shared,
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<Response<T>, Status> {
+    let counted = shared.metrics.requests.call(Method::Other);
+    counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
 }
 
 /// Handlers for the `Kv` gRPC service.

@@ -80,12 +80,7 @@ fn is_one_message(data: &[u8], bytes_max: usize) -> bool {
 
 /// Encodes a message with its gRPC length prefix. Fails if the message is larger than `bytes_max`.
 pub(super) fn frame(message: &impl Message, bytes_max: usize) -> Result<Bytes, Status> {
-    let mut framed = begin_frame(message.encoded_len(), bytes_max)?;
-    message.encode(&mut framed).expect("a vector grows");
-    Ok(framed.into())
-}
-
-fn begin_frame(bytes: usize, bytes_max: usize) -> Result<Vec<u8>, Status> {
+    let bytes = message.encoded_len();
     let Some(length) = u32::try_from(bytes).ok().filter(|_| bytes <= bytes_max) else {
         // Use tonic's exact wording, so that the error doesn't depend on how the request arrived.
         return Err(Status::out_of_range(format!(
@@ -96,7 +91,8 @@ fn begin_frame(bytes: usize, bytes_max: usize) -> Result<Vec<u8>, Status> {
     let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes);
     framed.push(0);
     framed.extend(length.to_be_bytes());
-    Ok(framed)
+    message.encode(&mut framed).expect("a vector grows");
+    Ok(framed.into())
 }
 
 /// Builds the HTTP response for a successful unary call from its framed message.

@@ -31,6 +31,7 @@ use super::{
     problem::{self, Problem},
     query::ttl_millis,
 };
+use crate::api::gateway::mismatched_result;
 
 /// Maximum value of the `wait` query parameter. Longer waits are rejected.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -77,7 +78,7 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
 async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetResponse, Error> {
     match call.gateway.call(&call.caller, call.timeout()?, Operation::Get(request.clone())).await? {
         Answered::Get(response) => Ok(response),
-        _ => Err(mismatch()),
+        _ => Err(mismatched_result()),
     }
 }
 
@@ -86,7 +87,7 @@ async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetRespon
 async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::GetTtlResponse, Error> {
     match call.gateway.call(&call.caller, call.timeout()?, Operation::GetTtl(request)).await? {
         Answered::GetTtl(response) => Ok(response),
-        _ => Err(mismatch()),
+        _ => Err(mismatched_result()),
     }
 }
 
@@ -260,7 +261,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
             Ok((etag(revision), json::response(&serde_json::json!({ "revision": revision, "value": value })))
                 .into_response())
         }
-        Ok(_) => Err(mismatch().into()),
+        Ok(_) => Err(mismatched_result().into()),
         Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Invalid) => {
             Err(Problem::from(error).with_key(increment.key.as_bytes()))
         }
@@ -294,10 +295,6 @@ async fn write(call: &Call<'_>, operation: Operation) -> Result<WriteResult, Err
 async fn write_with_timeout(call: &Call<'_>, time: Duration, operation: Operation) -> Result<WriteResult, Error> {
     match call.gateway.call(&call.caller, time, operation).await? {
         Answered::Write(v1::WriteResponse { revision: Some(revision), .. }) => Ok(WriteResult { revision }),
-        _ => Err(mismatch()),
+        _ => Err(mismatched_result()),
     }
-}
-
-fn mismatch() -> Error {
-    Error::unknown(ErrorKind::Internal, "the result does not match the request; the nodes may run different versions")
 }
