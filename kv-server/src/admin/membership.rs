@@ -62,7 +62,7 @@ pub(crate) enum AdminOperation {
     PlanReplicas(v1::PlanReplicasRequest),
     /// Splits a shard in two.
     SplitShard(v1::SplitShardRequest),
-    /// Enables automatic node replacement and shard splitting in a cluster that was upgraded from an older release.
+    /// Enables automatic node replacement and shard splitting in a cluster that was upgraded from release 0.1.0.
     AcceptPlan(v1::AcceptPlanRequest),
     /// Reads or changes the cluster policy, which covers whether feature level upgrades are on hold, which hosts may
     /// always join, and the cluster settings.

@@ -51,7 +51,6 @@ pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, ScanConsist
     let is_of_a_snapshot = scan.consistency == i32::from(v1::Consistency::Snapshot);
     let consistency = match (is_of_a_snapshot, scan.snapshot.as_str()) {
         (false, "") => ScanConsistency::Plain(consistency_from_wire(scan.consistency, scan.age_ms_max)?),
-        // An older node would ignore the snapshot id, so clients must not be able to rely on the id alone.
         (false, _) => return Err(Error::invalid("a snapshot id requires the consistency snapshot; set both")),
         (true, _) if scan.age_ms_max != 0 => {
             return Err(Error::invalid("a snapshot takes no age_ms_max; leave it out"));

@@ -74,7 +74,7 @@ fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
 /// Asks the node at `address` for the peer addresses that it knows, by sending it a probe handshake. Records the
 /// addresses of the peers that this node can't reach.
 ///
-/// `to` is the id that the probed node is expected to have. Older builds reject a handshake that names a different id.
+/// `to` is the id that the probed node is expected to have. A node with a different id responds too.
 async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
     if transport::resolve(address).await.is_err() {
         return;

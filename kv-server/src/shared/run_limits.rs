@@ -1,8 +1,7 @@
 //! Persists the limits that the next start of the node needs to know: the memory budget and the reserved disk headroom.
 //!
 //! The `limits` file is a single line of numbers: the format version, the memory budget, and the fields of
-//! [`SavedHeadroom`]. No data depends on it. Older releases neither read nor write it, and a node without a readable
-//! file starts the same way they do.
+//! [`SavedHeadroom`]. No data depends on it. A node without a readable file starts as if it had no previous run.
 
 use std::time::Duration;
 

@@ -84,7 +84,7 @@ impl RemoteOperation {
             !map.map().members.hosts.shares(*node, &[to, shared.identity.node()])
                 && shared.peering.starts.is_connected(*node)
         };
-        // Older builds don't support relaying.
+        // Relaying requires the cluster to be at `Level::DETOURS`.
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::DETOURS);
         let relay_node =
             || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_relay_candidate).collect::<Vec<_>>());

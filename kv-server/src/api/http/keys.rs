@@ -83,7 +83,7 @@ async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetRespon
 }
 
 /// Reads a key together with its remaining TTL. Reads that don't need the TTL use a plain get instead, because the
-/// `GetTtl` response doesn't say how stale the data is, and nodes running release 0.1.0 reject the operation.
+/// `GetTtl` response doesn't say how stale the data is.
 async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::GetTtlResponse, Error> {
     match call.gateway.call(&call.caller, call.timeout()?, Operation::GetTtl(request)).await? {
         Answered::GetTtl(response) => Ok(response),

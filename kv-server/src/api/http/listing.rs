@@ -1,6 +1,5 @@
 //! Lists a key range, one page per request. The node keeps no state between pages: the URL of the next page contains
-//! the last key, and the snapshot id if the listing reads a snapshot. An older node rejects that parameter, so a
-//! snapshot listing never silently continues as a plain one.
+//! the last key, and the snapshot id if the listing reads a snapshot.
 //!
 //! A proxy may expose the node under a path that the node doesn't know, so a proxied request gets `next` as a reference
 //! relative to its own URL: `?after=...`. Other clients get the full path, which they can use as a request target.

@@ -204,7 +204,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
 async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let map = first.view.known_map()?;
     let host = first.identity.node();
-    // A leader that runs an older build would ignore the host, and admit the member as a separate machine.
+    // Below this level, the meta shard rejects a join that names a host.
     if map.map().members.level < Level::HOSTS {
         // The upgrade waits for this host to be ready, so this member must not block readiness. The additional members
         // of all hosts join once the upgrade finishes.

@@ -59,8 +59,7 @@ impl PeerAddresses {
         }
     }
 
-    /// Records the address that `member` announced. An empty address, as sent by builds before 0.1.2, or an oversized
-    /// one is ignored.
+    /// Records the address that `member` announced. An empty or oversized address is ignored.
     pub(crate) fn record(&self, member: NodeId, address: &str) {
         if (1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
             lock(&self.announced).insert(member, address.to_owned());
