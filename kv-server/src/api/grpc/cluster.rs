@@ -182,8 +182,7 @@ impl ClusterService {
 }
 
 impl ClusterService {
-    /// Records an admin operation in the audit log and executes it. If this node doesn't support membership operations,
-    /// it responds as if the gRPC method didn't exist.
+    /// Records an admin operation in the audit log and executes it.
     async fn change(
         &self,
         request: Request<AdminOperation>,
