@@ -21,7 +21,7 @@ pub struct UserRights {
     /// Whether the user may administer the cluster and its users. This implies `monitor`, but grants no access to keys.
     #[prost(bool, tag = "6")]
     pub admin: bool,
-    /// Whether the user may take backups, which contain all keys and all users. Older servers ignore this field.
+    /// Whether the user may take backups, which contain all keys and all users.
     #[prost(bool, tag = "7")]
     pub backup: bool,
 }
@@ -878,7 +878,7 @@ pub struct StatusResponse {
     #[prost(uint64, tag = "11")]
     pub requests_outstanding: u64,
     /// The number of open read snapshots that would be lost if the node stopped. Snapshots of the same point in time may
-    /// count as one. Not set by older servers.
+    /// count as one.
     #[prost(uint32, optional, tag = "34")]
     pub snapshots: ::core::option::Option<u32>,
     /// The node's cumulative resource usage since it started.
@@ -887,52 +887,48 @@ pub struct StatusResponse {
     /// The Git commit that the server was built from, or empty if unknown.
     #[prost(string, tag = "13")]
     pub commit: ::prost::alloc::string::String,
-    /// Whether every replica on the node had applied all entries that were committed when the status was requested. Not
-    /// set by older servers.
+    /// Whether every replica on the node had applied all entries that were committed when the status was requested.
     #[prost(bool, optional, tag = "14")]
     pub caught_up: ::core::option::Option<bool>,
     /// How many more bytes of data the node's disk can hold, excluding the space that the node keeps free as a reserve and
-    /// for compactions. Not set by older servers.
+    /// for compactions.
     #[prost(uint64, optional, tag = "15")]
     pub room_bytes: ::core::option::Option<u64>,
     /// The automatic changes that the cluster is about to make, such as node replacements and shard splits. Set only by
     /// the meta shard's leader, and only if the cluster's feature level allows membership changes.
     #[prost(message, optional, tag = "16")]
     pub outlook: ::core::option::Option<Outlook>,
-    /// The target number of replicas per shard. 0 if the cluster has not bootstrapped yet, or if the server is too old to
-    /// report it.
+    /// The target number of replicas per shard. 0 if the cluster has not bootstrapped yet.
     #[prost(uint32, tag = "17")]
     pub replication: u32,
     /// The number of shards that the cluster was bootstrapped with, excluding the meta shard. 0 if the cluster has not
-    /// bootstrapped yet, or if the server is too old to report it.
+    /// bootstrapped yet.
     #[prost(uint32, tag = "18")]
     pub founded_shards: u32,
-    /// The peers that the node has no connection to, with one entry for each address it is trying. Not set by older
-    /// servers.
+    /// The peers that the node has no connection to, with one entry for each address it is trying.
     #[prost(message, repeated, tag = "19")]
     pub unreached: ::prost::alloc::vec::Vec<UnreachedPeer>,
-    /// The reason the node is not ready, or empty if it is ready. Not set by older servers.
+    /// The reason the node is not ready, or empty if it is ready.
     #[prost(string, tag = "20")]
     pub unready_reason: ::prost::alloc::string::String,
-    /// The cluster's last backup and restore. Set only by the meta shard's leader, and not by older servers.
+    /// The cluster's last backup and restore. Set only by the meta shard's leader.
     #[prost(message, optional, tag = "21")]
     pub backups: ::core::option::Option<BackupNotes>,
     /// Whether the node prevents the cluster's feature level from rising. This is the case if the node was started with
     /// `--hold-level`, or if its replica of the meta shard records that an administrator has put upgrades on hold.
     #[prost(bool, tag = "29")]
     pub holds_level: bool,
-    /// The values in effect on this node for the settings that can change at runtime. Not set by older servers.
+    /// The values in effect on this node for the settings that can change at runtime.
     #[prost(message, repeated, tag = "30")]
     pub settings: ::prost::alloc::vec::Vec<SettingStatus>,
     /// The version of the cluster-wide settings on this node. The version counts the setting changes that the node has
     /// received.
     #[prost(uint64, tag = "31")]
     pub settings_version: u64,
-    /// Health indicators and recent statistics for the node. Not set by older servers.
+    /// Health indicators and recent statistics for the node.
     #[prost(message, optional, tag = "32")]
     pub vitals: ::core::option::Option<Vitals>,
-    /// The number of nodes that this server process runs, including nodes that have not joined the cluster yet. 0 if the
-    /// server is too old to report it.
+    /// The number of nodes that this server process runs, including nodes that have not joined the cluster yet.
     #[prost(uint32, tag = "33")]
     pub host_members: u32,
 }
@@ -1273,11 +1269,10 @@ pub struct ShardStatus {
     /// verified after startup.
     #[prost(string, tag = "15")]
     pub trouble: ::prost::alloc::string::String,
-    /// The total size of the keys and values in the replica's latest checkpoint, in bytes. Not set by older servers.
+    /// The total size of the keys and values in the replica's latest checkpoint, in bytes.
     #[prost(uint64, optional, tag = "16")]
     pub data_bytes: ::core::option::Option<u64>,
-    /// The id of the backup that is being restored. Set only while the restore blocks client access to the shard, and
-    /// never set by older servers.
+    /// The id of the backup that is being restored. Set only while the restore blocks client access to the shard.
     #[prost(uint64, optional, tag = "17")]
     pub restoring: ::core::option::Option<u64>,
 }
@@ -3157,9 +3152,8 @@ pub struct ScanRequest {
     /// If non-empty, the scan starts just after this key in the scan direction.
     #[prost(bytes = "bytes", tag = "7")]
     pub after: ::prost::bytes::Bytes,
-    /// The id of the snapshot to read from. Requires CONSISTENCY_SNAPSHOT, which older nodes reject. If that consistency
-    /// level is used without an id, the scan opens its own snapshot and closes it when done. Such a scan cannot be resumed
-    /// after a failure.
+    /// The id of the snapshot to read from. Requires CONSISTENCY_SNAPSHOT. If that consistency level is used without an
+    /// id, the scan opens its own snapshot and closes it when done. Such a scan cannot be resumed after a failure.
     #[prost(string, tag = "8")]
     pub snapshot: ::prost::alloc::string::String,
 }
@@ -3217,7 +3211,7 @@ pub struct PageRequest {
     #[prost(uint64, tag = "8")]
     pub age_ms_max: u64,
     /// Maximum size of a single entry's key and value, in bytes. The page stops before the first larger entry. 0 means no
-    /// limit. Older nodes ignore this field.
+    /// limit.
     ///
     /// A client that merges the pages of several shards itself should set this limit, because otherwise every shard may
     /// send it 1 MiB. Once a node has used more than half of its memory limit for unread responses (`--unread-bytes-max`),
@@ -3225,8 +3219,7 @@ pub struct PageRequest {
     #[prost(uint32, tag = "9")]
     pub entry_bytes_max: u32,
     /// Requests aggregate totals, grouped by key prefix, instead of entries. Cannot be combined with `reverse`. The page
-    /// stops once the shard has read `bytes_max` bytes or a few thousand keys. Older nodes ignore this field and return
-    /// entries, which the client must then aggregate itself.
+    /// stops once the shard has read `bytes_max` bytes or a few thousand keys.
     #[prost(message, optional, tag = "10")]
     pub totals: ::core::option::Option<Grouping>,
 }
@@ -3339,7 +3332,7 @@ pub mod snapshot_request {
         Page(super::PageRequest),
         /// Renews a snapshot that the same user opened, and marks it as evictable. An evictable snapshot may be closed early
         /// if it is idle when its user has no capacity left for new snapshots. Use this if the snapshot may be abandoned
-        /// without being closed. Must be true. Available since version 0.1.5.
+        /// without being closed. Must be true.
         #[prost(bool, tag = "7")]
         GiveWay(bool),
     }
@@ -3445,8 +3438,7 @@ pub struct RenewRequest {
     /// The session and sequence number that make the renewal safe to retry, as in PutRequest.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<SessionStamp>,
-    /// Whether to remove the key's TTL, so that the key never expires. Requires cluster feature level 3. Nodes running
-    /// release 0.1.1 reject such a request, because `ttl_ms` is 0.
+    /// Whether to remove the key's TTL, so that the key never expires. Requires cluster feature level 3.
     #[prost(bool, tag = "5")]
     pub remove_ttl: bool,
 }
@@ -6002,7 +5994,7 @@ pub struct RunStepsResponse {
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<BackupStepResult>,
     /// The number of requests for keys and topics that the node has served since it started, excluding long polls. A
-    /// backup uses its growth to tell whether the cluster is idle. Not set by older servers.
+    /// backup uses its growth to tell whether the cluster is idle. Not set by nodes of release 0.1.7.
     #[prost(uint64, optional, tag = "2")]
     pub served_requests: ::core::option::Option<u64>,
 }
@@ -7013,7 +7005,7 @@ pub struct PeerMessage {
     #[prost(uint64, tag = "1")]
     pub shard: u64,
     /// The keys needed by the snapshots that the message in the `cut` field concerns, in kv-core's internal encoding.
-    /// Unset if the snapshots need all keys. Older builds never set this field.
+    /// Unset if the snapshots need all keys.
     #[prost(bytes = "bytes", optional, tag = "31")]
     pub cut_keys: ::core::option::Option<::prost::bytes::Bytes>,
     /// The message's payload.
@@ -7145,7 +7137,7 @@ pub struct Ping {
     #[prost(bool, tag = "5")]
     pub has_healthy_partners: bool,
     /// Whether the sender can append entries to its WAL. This can be true even while the sender is ineligible to be a
-    /// leader. Older builds never set this field.
+    /// leader.
     #[prost(bool, tag = "6")]
     pub takes_entries: bool,
 }
@@ -8538,8 +8530,7 @@ pub struct TopicSettings {
     /// The retry delay after the first failed delivery attempt, in milliseconds. It doubles with each subsequent failure.
     /// 0 (unset) means 10,000.
     ///
-    /// This field and all fields with higher numbers require cluster feature level 4. Nodes running release 0.1.2 ignore
-    /// them.
+    /// This field and all fields with higher numbers require cluster feature level 4.
     #[prost(uint64, tag = "9")]
     pub backoff_ms_min: u64,
     /// Maximum retry delay after a failed delivery attempt, in milliseconds. 0 (unset) means the same as `backoff_ms_min`.
