@@ -18,6 +18,10 @@ def compile_tests(suite: Suite) -> None:
     shutil.copy(ROOT / FOLDER / "package.json", folder)
     (folder / "node_modules").symlink_to(ROOT / FOLDER / "node_modules")
 
+    # The release's scripted server omits a limit that every real server of that release announces.
+    script = folder / "tests/script.ts"
+    script.write_text(script.read_text().replace("streams: 64, ...limits", "streams: 64, batch_messages: 1, ...limits"))
+
     for project in ["src", "."]:
         require(["node_modules/.bin/tsc", "-p", project], folder)
 

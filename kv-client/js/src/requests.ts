@@ -38,7 +38,8 @@ export function pack(first: Call, hello: wire.Hello): Request {
   const queue = queueOf(first);
   const { method, params } = first;
   const isPublish = method === "publish";
-  const isBacklog = queue.size > hello.limits.batch_messages && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
+  const isBacklog =
+    queue.size > hello.limits.batch_messages && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
   const mostAddends = method === "increment" && isBacklog ? Infinity : 1;
   const mostCalls = isPublish ? hello.limits.batch_messages : mostAddends;
 

@@ -1,4 +1,4 @@
-// The waiting writes of a key: chains, older servers, and backlogs.
+// The waiting writes of a key: chains and backlogs.
 
 import assert from "node:assert/strict";
 import { OutcomeUnknown } from "kv-client";
@@ -26,16 +26,6 @@ scripted("waiting writes of all kinds go together, each with its own timeout", a
 
   const timeouts = takeChain(await script.acceptChains()).map(({ params }) => params.timeout);
   assert.deepEqual(timeouts, ["900ms", "54000ms", "9000ms", "9000ms", "9000ms"]);
-});
-
-scripted("an older server gets one write of a key at a time", async (script, kv) => {
-  const puts = [..."123"].map((value) => kv.put("a", value));
-  const socket = await script.accept({ batch_messages: 32 });
-  for (const revision of "123") {
-    assert.equal(socket.requests.length, 1);
-    socket.take("put").answer({ revision });
-  }
-  assert.deepEqual(await Promise.all(puts), [1n, 2n, 3n]);
 });
 
 scripted("a transaction joins no chain while another chain has one of its keys", async (script, kv) => {

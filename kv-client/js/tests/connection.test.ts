@@ -115,12 +115,13 @@ scripted("a server that is silent for 40 s is replaced", async (script) => {
 
 scripted("an overdue answer replaces a server only if nothing else has come from it", async (script, kv) => {
   const socket = await script.accept();
-  later(kv.get("a", { timeout: 1000 }));
+  // A put can't be resent, so the client doesn't probe the connection while it waits.
+  later(kv.put("a", "1", { timeout: 1000 }));
   socket.say({ method: "beat" });
   await script.pass(6000);
   assert.equal(socket.readyState, 1);
 
-  later(kv.get("a", { timeout: 1000 }));
+  later(kv.put("b", "1", { timeout: 1000 }));
   await script.pass(6000);
   assert.equal(socket.readyState, 3);
 });

@@ -151,16 +151,17 @@ class Script {
     return this.sockets.at(-1) as Socket;
   }
 
-  async accept(limits = {}, user = "ada", chains = false): Promise<Socket> {
+  async accept(limits = {}, user = "ada"): Promise<Socket> {
     const socket = await this.attempt();
-    socket.open().answer({ user, chains, limits: { request_bytes: 65_536, open_calls: 64, streams: 64, ...limits } });
+    const defaults = { request_bytes: 65_536, open_calls: 64, streams: 64, batch_messages: 1 };
+    socket.open().answer({ user, chains: true, limits: { ...defaults, ...limits } });
     await settle();
     return socket;
   }
 
   /** Connects to a server that runs chains of writes. */
   acceptChains(limits = {}): Promise<Socket> {
-    return this.accept({ batch_messages: 32, ...limits }, "ada", true);
+    return this.accept({ batch_messages: 32, ...limits });
   }
 
   /** Connects, and opens a subscription at the position `p0`. */

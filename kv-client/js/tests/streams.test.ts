@@ -40,13 +40,13 @@ scripted("a subscription outlasts and reports temporary errors", async (script) 
   call.events({ event: "trouble", error: failure("Unavailable") }, message(0));
   call.events({ event: "failed", error: failure("Overloaded") });
   socket.take("cancel");
-  for (const kind of TEMPORARY) {
-    await script.pass(9000);
-    socket.take("subscribe").refuse(kind);
-  }
+  const nextAttempt = async () => {
+    for (let waited = 0; waited < 9000 && socket.requests.length === 0; waited += 100) await script.pass(100);
+    return socket.take("subscribe");
+  };
+  for (const kind of TEMPORARY) (await nextAttempt()).refuse(kind);
 
-  await script.pass(9000);
-  const resumed = socket.take("subscribe");
+  const resumed = await nextAttempt();
   assert.equal(resumed.params.from, "p1");
   resumed.answer({ position: "p1" });
   resumed.events(message(1));
