@@ -5,7 +5,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    codec::{CodecError, Reader, put_u8, put_varint},
+    codec::{CodecError, Reader, put_option, put_varint},
     level::Level,
 };
 
@@ -119,7 +119,7 @@ impl Setting {
     }
 
     pub(super) fn decode_value(self, reader: &mut Reader) -> Result<Option<u64>, CodecError> {
-        match reader.bool()?.then(|| reader.varint()).transpose()? {
+        match reader.option(Reader::varint)? {
             Some(value) if self.nearest(value) != value => Err(CodecError("a valid value of a setting")),
             value => Ok(value),
         }
@@ -127,8 +127,7 @@ impl Setting {
 }
 
 pub(super) fn encode_value(value: Option<u64>, out: &mut Vec<u8>) {
-    put_u8(out, value.is_some().into());
-    value.into_iter().for_each(|value| put_varint(out, value));
+    put_option(out, value, put_varint);
 }
 
 /// The cluster-wide settings, with an optional value for each [`Setting`].

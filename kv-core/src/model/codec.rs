@@ -4,7 +4,7 @@
 //! input can hold, because it checks each length against the remaining bytes first. Formats built on this codec start
 //! with a version byte.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::{Buf, Bytes};
 
@@ -12,6 +12,9 @@ use bytes::{Buf, Bytes};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("bytes do not decode: {0}")]
 pub struct CodecError(pub &'static str);
+
+/// The result of decoding a `T`.
+pub(crate) type Decoded<T> = Result<T, CodecError>;
 
 /// Appends a single byte.
 pub fn put_u8(out: &mut Vec<u8>, value: u8) {
@@ -46,6 +49,20 @@ pub fn put_varint(out: &mut impl Extend<u8>, mut value: u64) {
 pub(crate) fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
     put_varint(out, items.len() as u64);
     items.iter().for_each(|item| put(out, item));
+}
+
+/// Appends a map as a varint count followed by the entries in key order, each encoded by `put`.
+pub(crate) fn put_map<K, V>(out: &mut Vec<u8>, map: &BTreeMap<K, V>, put: impl Fn(&mut Vec<u8>, &K, &V)) {
+    put_varint(out, map.len() as u64);
+    map.iter().for_each(|(key, value)| put(out, key, value));
+}
+
+/// Appends an optional value as a byte that is 0 for `None`, or 1 followed by the value as encoded by `put`.
+pub(crate) fn put_option<T>(out: &mut Vec<u8>, value: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
+    put_u8(out, u8::from(value.is_some()));
+    if let Some(value) = value {
+        put(out, value);
+    }
 }
 
 /// Appends a byte string, prefixed with its length as a varint.
@@ -217,13 +234,40 @@ impl Reader {
         }
     }
 
+    /// Reads a count like [`Self::count`], and fails with `error` if it exceeds `count_max`.
+    pub(crate) fn count_at_most(
+        &mut self,
+        item_bytes_min: usize,
+        count_max: usize,
+        error: CodecError,
+    ) -> Decoded<usize> {
+        let count = self.count(item_bytes_min)?;
+        if count <= count_max { Ok(count) } else { Err(error) }
+    }
+
+    /// Reads an optional value written by [`put_option`], decoding the value with `item`.
+    pub(crate) fn option<T>(&mut self, item: impl FnOnce(&mut Self) -> Decoded<T>) -> Decoded<Option<T>> {
+        self.bool()?.then(|| item(self)).transpose()
+    }
+
+    /// Reads a list written by [`put_list`] whose length is limited only by the input, decoding each item with `item`.
+    /// Each encoded item takes at least `item_bytes_min` bytes. The returned vector has no spare capacity.
+    pub(crate) fn unbounded_list<T>(
+        &mut self,
+        item_bytes_min: usize,
+        item: fn(&mut Self) -> Decoded<T>,
+    ) -> Decoded<Vec<T>> {
+        let count = self.count(item_bytes_min)?;
+        let mut items = Vec::with_capacity(count);
+        for _ in 0..count {
+            items.push(item(self)?);
+        }
+        Ok(items)
+    }
+
     /// Reads a list written by [`put_list`], decoding each item with `item`. Fails if the list has more than
     /// `count_max` items.
-    pub(crate) fn list<T>(
-        &mut self,
-        count_max: usize,
-        item: fn(&mut Self) -> Result<T, CodecError>,
-    ) -> Result<Vec<T>, CodecError> {
+    pub(crate) fn list<T>(&mut self, count_max: usize, item: fn(&mut Self) -> Decoded<T>) -> Decoded<Vec<T>> {
         let count = self.varint()?;
         self.items(count, count_max, item)
     }
@@ -234,8 +278,8 @@ impl Reader {
         &mut self,
         count: u64,
         count_max: usize,
-        item: fn(&mut Self) -> Result<T, CodecError>,
-    ) -> Result<Vec<T>, CodecError> {
+        item: fn(&mut Self) -> Decoded<T>,
+    ) -> Decoded<Vec<T>> {
         if count > count_max as u64 {
             return Err(CodecError("a list within bounds"));
         }

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::model::{
-    codec::{CodecError, Reader, put_u8, put_varint},
+    codec::{CodecError, Reader, put_list, put_map, put_u8, put_varint},
     shard_map::ReplicaPlace,
     types::{MapVersion, NodeId, ReplicaId},
 };
@@ -104,10 +104,6 @@ impl ConfigurationChange {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        let ids = |out: &mut Vec<u8>, replicas: &[ReplicaId]| {
-            put_varint(out, replicas.len() as u64);
-            replicas.iter().for_each(|replica| put_varint(out, replica.0));
-        };
 
         put_varint(&mut out, self.plan.0);
         match &self.step {
@@ -118,8 +114,8 @@ impl ConfigurationChange {
             }
             ConfigurationStep::Vote { promote, demote } => {
                 put_u8(&mut out, STEP_ENTER_JOINT);
-                ids(&mut out, promote);
-                ids(&mut out, demote);
+                put_replicas(&mut out, promote);
+                put_replicas(&mut out, demote);
             }
             ConfigurationStep::Leave => put_u8(&mut out, STEP_LEAVE_JOINT),
             ConfigurationStep::Note => put_u8(&mut out, STEP_RECORD_PLAN),
@@ -138,13 +134,7 @@ impl ConfigurationChange {
     pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(bytes);
         let plan = MapVersion(reader.varint()?);
-        let ids = |reader: &mut Reader| {
-            let count = reader.count(1)?;
-            if count > REPLICAS_MAX {
-                return Err(CodecError("a change of at most 64 replicas a kind"));
-            }
-            (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<Vec<_>, _>>()
-        };
+        let ids = |reader: &mut Reader| decode_replicas(reader, CodecError("a change of at most 64 replicas a kind"));
 
         let step = match reader.u8()? {
             STEP_ADD => {
@@ -283,20 +273,16 @@ impl Configuration {
     /// Appends the encoded configuration to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         for group in [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next] {
-            put_varint(out, group.len() as u64);
-            for replica in group {
-                put_varint(out, replica.0);
-            }
+            put_replicas(out, group);
         }
 
         // A configuration without a plan keeps the level 1 encoding, which older builds can read.
         let has_plan = self.plan > MapVersion(0);
         put_u8(out, (u8::from(self.auto_leave) * FLAG_AUTO_LEAVE) | (u8::from(has_plan) * FLAG_PLAN));
-        put_varint(out, self.nodes.len() as u64);
-        for (replica, node) in &self.nodes {
+        put_map(out, &self.nodes, |out, replica, node| {
             put_varint(out, replica.0);
             put_varint(out, node.0);
-        }
+        });
         if has_plan {
             put_varint(out, self.plan.0);
         }
@@ -308,13 +294,7 @@ impl Configuration {
     /// Fails if the bytes are corrupt, or the configuration is not valid for a Raft group. An invalid configuration
     /// could make raft-rs panic.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
-        let mut group = || {
-            let count = reader.count(1)?;
-            if count > REPLICAS_MAX {
-                return Err(CodecError("a configuration of at most 64 replicas a kind"));
-            }
-            (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<Vec<_>, _>>()
-        };
+        let mut group = || decode_replicas(reader, CodecError("a configuration of at most 64 replicas a kind"));
         let voters = group()?;
         let learners = group()?;
         let voters_outgoing = group()?;
@@ -326,10 +306,8 @@ impl Configuration {
         }
         let auto_leave = flags & FLAG_AUTO_LEAVE != 0;
 
-        let count = reader.count(2)?;
-        if count > 4 * REPLICAS_MAX {
-            return Err(CodecError("nodes of the configuration's replicas only"));
-        }
+        let count =
+            reader.count_at_most(2, 4 * REPLICAS_MAX, CodecError("nodes of the configuration's replicas only"))?;
         let mut nodes = BTreeMap::new();
         for _ in 0..count {
             let replica = ReplicaId(reader.varint()?);
@@ -376,6 +354,16 @@ impl Configuration {
         }
         Ok(())
     }
+}
+
+fn put_replicas(out: &mut Vec<u8>, replicas: &[ReplicaId]) {
+    put_list(out, replicas, |out, replica| put_varint(out, replica.0));
+}
+
+/// Decodes a list written by [`put_replicas`]. Fails with `too_many` if it has more than [`REPLICAS_MAX`] ids.
+fn decode_replicas(reader: &mut Reader, too_many: CodecError) -> Result<Vec<ReplicaId>, CodecError> {
+    let count = reader.count_at_most(1, REPLICAS_MAX, too_many)?;
+    (0..count).map(|_| reader.varint().map(ReplicaId)).collect()
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use bytes::Bytes;
 
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_u128, put_varint},
+        codec::{CodecError, Reader, put_bytes, put_option, put_u32, put_u64, put_u128, put_varint},
         level::Level,
         types::{Digest, LogIndex},
     },
@@ -111,10 +111,7 @@ pub(crate) fn check_head(bytes: &[u8], kind: FileKind, level: Level) -> Result<(
 
 pub(crate) fn put_record(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
     put_bytes(out, key);
-    put_u8(out, u8::from(value.is_some()));
-    if let Some(value) = value {
-        put_bytes(out, value);
-    }
+    put_option(out, value, put_bytes);
 }
 
 pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>), CodecError> {
@@ -132,11 +129,10 @@ pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>),
 pub(crate) fn encode_trailer(offset: u64, footer: &FileFooter) -> Vec<u8> {
     let mut out = Vec::new();
     encode_footer(&footer.footer, &mut out);
-    put_u8(&mut out, u8::from(footer.based_on.is_some()));
-    if let Some((index, digest)) = footer.based_on {
-        put_varint(&mut out, index.0);
-        put_u128(&mut out, digest.0);
-    }
+    put_option(&mut out, footer.based_on, |out, (index, digest)| {
+        put_varint(out, index.0);
+        put_u128(out, digest.0);
+    });
     put_varint(&mut out, footer.records);
     if footer.footer.header.level >= Level::COMPRESSION {
         put_varint(&mut out, footer.saved_bytes);
@@ -178,7 +174,7 @@ pub(crate) fn decode_tail(bytes: Bytes, file_bytes: u64) -> Result<Tail, CodecEr
 pub(crate) fn decode_file_footer(bytes: Bytes) -> Result<FileFooter, CodecError> {
     let mut reader = Reader::new(bytes);
     let footer = decode_footer(&mut reader)?;
-    let based_on = if reader.bool()? { Some((LogIndex(reader.varint()?), Digest(reader.u128()?))) } else { None };
+    let based_on = reader.option(|reader| Ok((LogIndex(reader.varint()?), Digest(reader.u128()?))))?;
     let records = reader.varint()?;
     let saved_bytes = if footer.header.level >= Level::COMPRESSION { reader.varint()? } else { 0 };
     reader.finish()?;

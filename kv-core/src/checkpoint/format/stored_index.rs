@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_u8, put_u128, put_varint},
+        codec::{CodecError, Reader, put_option, put_u8, put_u128, put_varint},
         shard_map::DroppedChild,
         types::ReplicaId,
     },
@@ -101,11 +101,10 @@ impl StoredIndex {
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(usize::try_from(self.index.memory_bytes()).unwrap_or(0));
         put_u8(&mut out, if self.index.has_compressed_sections() { FORMAT_COMPRESSED } else { FORMAT_RAW });
-        put_u8(&mut out, u8::from(self.size.is_some()));
-        if let Some(size) = self.size {
-            put_varint(&mut out, size.data_bytes);
-            put_varint(&mut out, size.live_bytes);
-        }
+        put_option(&mut out, self.size, |out, size| {
+            put_varint(out, size.data_bytes);
+            put_varint(out, size.live_bytes);
+        });
         self.index.encode(&mut out);
 
         // Mixing in the file's hash makes an intact index of a different file fail the check too.
@@ -125,11 +124,8 @@ impl StoredIndex {
         if ![FORMAT_RAW, FORMAT_COMPRESSED].contains(&format) {
             return Err(CodecError("a stored index of format 1 or 2"));
         }
-        let size = if reader.bool()? {
-            Some(StateSize { data_bytes: reader.varint()?, live_bytes: reader.varint()? })
-        } else {
-            None
-        };
+        let size =
+            reader.option(|reader| Ok(StateSize { data_bytes: reader.varint()?, live_bytes: reader.varint()? }))?;
         let index = FileIndex::decode(&mut reader, format == FORMAT_COMPRESSED)?;
         reader.finish()?;
         Ok(Self { file_hash, index, size })

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     membership::bootstrap::{BootstrapRecord, Placement},
     model::{
-        codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_u128, put_varint},
+        codec::{CodecError, Reader, put_bytes, put_option, put_u8, put_u32, put_u64, put_u128, put_varint},
         types::{Incarnation, NodeId},
     },
     storage::disk::{DiskError, FileDisk},
@@ -62,14 +62,8 @@ impl IdentityFile {
         put_u8(&mut out, FORMAT);
         put_varint(&mut out, self.node.0);
         put_u128(&mut out, self.incarnation.0);
-        put_u8(&mut out, u8::from(self.lowest.is_some()));
-        if let Some(lowest) = self.lowest {
-            put_u128(&mut out, lowest.0);
-        }
-        put_u8(&mut out, u8::from(self.record.is_some()));
-        if let Some(record) = &self.record {
-            put_bytes(&mut out, &record.encode());
-        }
+        put_option(&mut out, self.lowest, |out, lowest| put_u128(out, lowest.0));
+        put_option(&mut out, self.record.as_ref(), |out, record| put_bytes(out, &record.encode()));
         let hash = xxh3_64(&out);
         put_u64(&mut out, hash);
         out.into()
@@ -91,8 +85,8 @@ impl IdentityFile {
 
         let node = NodeId(reader.varint()?);
         let incarnation = Incarnation(reader.u128()?);
-        let lowest = if reader.bool()? { Some(Incarnation(reader.u128()?)) } else { None };
-        let record = if reader.bool()? { Some(BootstrapRecord::decode(&reader.bytes()?)?) } else { None };
+        let lowest = reader.option(Reader::u128)?.map(Incarnation);
+        let record = reader.option(|reader| BootstrapRecord::decode(&reader.bytes()?))?;
         reader.finish()?;
         let named = |record: &BootstrapRecord| record.member(node).is_some_and(|own| own.incarnation == incarnation);
         if !record.as_ref().is_none_or(named) {

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
+        codec::{CodecError, Reader, put_bytes, put_option, put_u8, put_u64, put_u128, put_varint},
         shard_map::{CheckedMap, ShardMap},
         types::{Incarnation, NodeId},
     },
@@ -64,12 +64,11 @@ impl JoinerFile {
         let mut out = Vec::new();
         put_u8(&mut out, FORMAT);
         put_u128(&mut out, self.incarnation.0);
-        put_u8(&mut out, u8::from(self.admittance.is_some()));
-        if let Some(Admittance { node, record, map }) = &self.admittance {
-            put_varint(&mut out, node.0);
-            put_bytes(&mut out, &record.encode());
-            put_bytes(&mut out, &map.encode());
-        }
+        put_option(&mut out, self.admittance.as_ref(), |out, Admittance { node, record, map }| {
+            put_varint(out, node.0);
+            put_bytes(out, &record.encode());
+            put_bytes(out, &map.encode());
+        });
         let hash = xxh3_64(&out);
         put_u64(&mut out, hash);
         out.into()
@@ -91,13 +90,11 @@ impl JoinerFile {
         }
 
         let incarnation = Incarnation(reader.u128()?);
-        let admittance = if reader.bool()? {
+        let admittance = reader.option(|reader| {
             let node = NodeId(reader.varint()?);
             let record = BootstrapRecord::decode(&reader.bytes()?)?;
-            Some(Admittance { node, record, map: ShardMap::decode(reader.bytes()?)? })
-        } else {
-            None
-        };
+            Ok(Admittance { node, record, map: ShardMap::decode(reader.bytes()?)? })
+        })?;
         reader.finish()?;
 
         if !admittance.as_ref().is_none_or(|admittance| admittance.is_for(incarnation)) {

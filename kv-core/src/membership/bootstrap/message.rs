@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
-use super::record::{BootstrapRecord, ConfigurationDigest, decode_text};
+use super::record::{BootstrapRecord, ConfigurationDigest};
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_option, put_u8, put_u64, put_u128, put_varint},
+    shard_map::rows::decode_text,
     types::{ClusterId, Incarnation},
 };
 
@@ -83,10 +84,7 @@ impl BootstrapMessage {
                 put_u8(&mut out, TAG_ANNOUNCEMENT);
                 put_u128(&mut out, announcement.incarnation.0);
                 put_u64(&mut out, announcement.digest.0);
-                put_u8(&mut out, u8::from(announcement.lowest.is_some()));
-                if let Some(lowest) = announcement.lowest {
-                    put_u128(&mut out, lowest.0);
-                }
+                put_option(&mut out, announcement.lowest, |out, lowest| put_u128(out, lowest.0));
                 put_u8(&mut out, u8::from(announcement.bind));
                 put_bytes(&mut out, announcement.zone.as_bytes());
                 put_varint(&mut out, u64::from(announcement.weight));
@@ -152,7 +150,7 @@ fn decode_announcement(reader: &mut Reader) -> Result<Announcement, CodecError> 
     Ok(Announcement {
         incarnation: Incarnation(reader.u128()?),
         digest: ConfigurationDigest(reader.u64()?),
-        lowest: if reader.bool()? { Some(Incarnation(reader.u128()?)) } else { None },
+        lowest: reader.option(Reader::u128)?.map(Incarnation),
         bind: reader.bool()?,
         zone: decode_text(reader)?,
         weight: u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?,

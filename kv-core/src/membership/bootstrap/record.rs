@@ -16,7 +16,7 @@ use crate::{
         error::Error,
         level::Level,
         ring::{RING_VERSION, arcs},
-        shard_map::{ADDRESS_BYTES_MAX, NodeDescription, ReplicaPlace, ShardMap, ShardRow},
+        shard_map::{ADDRESS_BYTES_MAX, NodeDescription, ReplicaPlace, ShardMap, ShardRow, rows::decode_text},
         types::{ClusterId, Durability, Epoch, Incarnation, META_SHARD, MapVersion, NodeId, ReplicaId, ShardId},
     },
 };
@@ -276,10 +276,7 @@ impl BootstrapRecord {
         let replication = u32::try_from(reader.varint()?).map_err(|_| CodecError("a number of replicas"))?;
         let durability = if reader.bool()? { Durability::Async } else { Durability::Sync };
 
-        let count = reader.count(20)?;
-        if count > MEMBERS_MAX {
-            return Err(CodecError("a founding record within its bounds"));
-        }
+        let count = reader.count_at_most(20, MEMBERS_MAX, CodecError("a founding record within its bounds"))?;
         let members = (0..count).map(|_| decode_member(&mut reader)).collect::<Result<Vec<_>, _>>()?;
         reader.finish()?;
 
@@ -323,15 +320,6 @@ fn decode_member(reader: &mut Reader) -> Result<Member, CodecError> {
     let zone = decode_text(reader)?;
     let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
     Ok(Member { node, incarnation, peer_address, zone, weight })
-}
-
-/// Decodes a UTF-8 string of at most [`ADDRESS_BYTES_MAX`] bytes.
-pub(super) fn decode_text(reader: &mut Reader) -> Result<String, CodecError> {
-    let bytes = reader.bytes()?;
-    if bytes.len() > ADDRESS_BYTES_MAX {
-        return Err(CodecError("a text of at most 300 bytes"));
-    }
-    String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
 }
 
 fn description(member: &Member) -> NodeDescription {

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     membership::bootstrap::IdentityError,
     model::{
-        codec::{CodecError, Reader, put_u8, put_u64, put_varint},
+        codec::{CodecError, Reader, put_list, put_map, put_u8, put_u64, put_varint},
         types::NodeId,
     },
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
@@ -126,14 +126,12 @@ impl Starts {
         put_u8(&mut out, FORMAT);
 
         put_start(&mut out, self.own.start);
-        put_varint(&mut out, self.own.earlier.len() as u64);
-        self.own.earlier.iter().for_each(|start| put_start(&mut out, *start));
+        put_list(&mut out, &self.own.earlier, |out, start| put_start(out, *start));
 
-        put_varint(&mut out, self.peers.len() as u64);
-        for (peer, start) in &self.peers {
-            put_varint(&mut out, peer.0);
-            put_start(&mut out, *start);
-        }
+        put_map(&mut out, &self.peers, |out, peer, start| {
+            put_varint(out, peer.0);
+            put_start(out, *start);
+        });
 
         // Node ids start at 1, so 0 means none.
         put_varint(&mut out, self.refused_by.map_or(0, |by| by.0));

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Action, ClusterCommand, Command, Condition, Transaction, Write, counter::Bounds, two_phase::Step};
 use crate::model::{
     backup::{BackupNotes, NotesUpdate},
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
     leap::Leap,
     level::Level,
     shard_map::{DroppedChild, NodeDescription, Split},
@@ -114,10 +114,7 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
         return Err(CodecError("a command batch of a known format"));
     }
 
-    let count = reader.count(1)?;
-    if count > BATCH_COMMANDS_MAX {
-        return Err(CodecError("a batch of at most 16,384 commands"));
-    }
+    let count = reader.count_at_most(1, BATCH_COMMANDS_MAX, CodecError("a batch of at most 16,384 commands"))?;
 
     // The smallest client write takes more than 16 bytes. If the commands are smaller than that, the vector grows as
     // they are decoded.
@@ -188,11 +185,10 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
         }
         Command::Expire(due) => {
             put_u8(out, TAG_EXPIRE);
-            put_varint(out, due.len() as u64);
-            for (deadline, key) in due {
+            put_list(out, due, |out, (deadline, key)| {
                 put_varint(out, deadline.0);
                 put_bytes(out, key.as_bytes());
-            }
+            });
         }
 
         Command::OpenSession(UserId::NOBODY) => put_u8(out, TAG_OPEN_SESSION),
@@ -246,8 +242,7 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
 
         Command::Discard(keys) => {
             put_u8(out, TAG_DISCARD);
-            put_varint(out, keys.len() as u64);
-            keys.iter().for_each(|key| put_bytes(out, key));
+            put_list(out, keys, |out, key| put_bytes(out, key));
         }
         Command::Swept(since) => {
             put_u8(out, TAG_SWEPT);
@@ -331,11 +326,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
 
         TAG_TIME => Ok(Command::Time(LogTime(reader.varint()?))),
         TAG_EXPIRE => {
-            let count = reader.count(3)?;
-            let mut due = Vec::with_capacity(count);
-            for _ in 0..count {
-                due.push((LogTime(reader.varint()?), decode_key(reader)?));
-            }
+            let due = reader.unbounded_list(3, |reader| Ok((LogTime(reader.varint()?), decode_key(reader)?)))?;
             Ok(Command::Expire(due))
         }
 

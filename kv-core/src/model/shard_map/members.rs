@@ -12,7 +12,7 @@ use super::{
     split::Split,
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_u8, put_varint},
+    codec::{CodecError, Reader, put_map, put_u8, put_varint},
     level::Level,
     types::{MapVersion, NodeId, ReplicaId, ShardId},
 };
@@ -109,38 +109,33 @@ impl Members {
     /// Appends the encoded membership state to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, u64::from(self.level.0));
-        put_varint(out, self.standings.len() as u64);
-        for (node, member_state) in &self.standings {
+        put_map(out, &self.standings, |out, node, member_state| {
             put_varint(out, node.0);
             put_u8(out, *member_state as u8);
-        }
+        });
 
-        put_varint(out, self.plans.len() as u64);
-        for (shard, plan) in &self.plans {
+        put_map(out, &self.plans, |out, shard, plan| {
             put_varint(out, shard.0);
             plan.encode(out);
-        }
+        });
 
-        put_varint(out, self.removed.len() as u64);
-        for (replica, node) in &self.removed {
+        put_map(out, &self.removed, |out, replica, node| {
             put_varint(out, replica.0);
             put_varint(out, node.0);
-        }
+        });
 
-        put_varint(out, self.splits.len() as u64);
-        for (shard, split) in &self.splits {
+        put_map(out, &self.splits, |out, shard, split| {
             put_varint(out, shard.0);
             split.encode(out);
-        }
+        });
 
         let has_hosts = !self.hosts.0.is_empty();
         put_u8(out, (u8::from(self.awaits_acceptance) * FLAG_AWAITS_ACCEPTANCE) | (u8::from(has_hosts) * FLAG_HOSTS));
         if has_hosts {
-            put_varint(out, self.hosts.0.len() as u64);
-            for (member, host) in &self.hosts.0 {
+            put_map(out, &self.hosts.0, |out, member, host| {
                 put_varint(out, member.0);
                 put_varint(out, host.0);
-            }
+            });
         }
     }
 

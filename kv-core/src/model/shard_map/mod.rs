@@ -9,13 +9,13 @@ mod changes;
 mod checked;
 mod hosts;
 pub mod members;
-pub(super) mod rows;
+pub(crate) mod rows;
 mod split;
 
 use bytes::Bytes;
 
 use crate::model::{
-    codec::{CodecError, Reader, put_u8, put_varint},
+    codec::{CodecError, Reader, put_list, put_u8, put_varint},
     types::{MapVersion, NodeId, RECOVERY_BUMP, ShardId},
 };
 
@@ -81,14 +81,8 @@ impl ShardMap {
         let has_members = self.members != Members::default();
         put_u8(&mut out, if has_members { FORMAT_WITH_MEMBERS } else { FORMAT });
         put_varint(&mut out, self.version.0);
-        put_varint(&mut out, self.nodes.len() as u64);
-        for node in &self.nodes {
-            node.encode(&mut out);
-        }
-        put_varint(&mut out, self.shards.len() as u64);
-        for row in &self.shards {
-            row.encode(&mut out);
-        }
+        put_list(&mut out, &self.nodes, |out, node| node.encode(out));
+        put_list(&mut out, &self.shards, |out, row| row.encode(out));
         if has_members {
             self.members.encode(&mut out);
         }
@@ -108,17 +102,8 @@ impl ShardMap {
         }
         let version = MapVersion(reader.varint()?);
 
-        let count = reader.count(NODE_BYTES_MIN)?;
-        let mut nodes = Vec::with_capacity(count);
-        for _ in 0..count {
-            nodes.push(NodeDescription::decode(&mut reader)?);
-        }
-
-        let count = reader.count(ROW_BYTES_MIN)?;
-        let mut shards = Vec::with_capacity(count);
-        for _ in 0..count {
-            shards.push(ShardRow::decode(&mut reader)?);
-        }
+        let nodes = reader.unbounded_list(NODE_BYTES_MIN, NodeDescription::decode)?;
+        let shards = reader.unbounded_list(ROW_BYTES_MIN, ShardRow::decode)?;
 
         let members = if format == FORMAT { Members::default() } else { Members::decode(&mut reader)? };
         if format != FORMAT && members == Members::default() {

@@ -1,7 +1,7 @@
 //! The building blocks of a shard map: arcs, node descriptions and shard rows.
 
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_list, put_option, put_u64, put_u128, put_varint},
     types::{Epoch, Incarnation, NodeId, Position, ReplicaId, ShardId},
 };
 
@@ -62,6 +62,17 @@ impl Arc {
     pub fn overlaps(self, other: Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }
+
+    /// Appends the arc's first and last position to `out`, as 8 bytes each.
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        put_u64(out, self.first.0);
+        put_u64(out, self.last.0);
+    }
+
+    /// Decodes an arc written by [`Arc::encode`], without checking the order of its positions.
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        Ok(Self { first: Position(reader.u64()?), last: Position(reader.u64()?) })
+    }
 }
 
 /// The description of a node, as recorded in the meta shard.
@@ -105,16 +116,9 @@ impl NodeDescription {
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let node = NodeId(reader.varint()?);
         let incarnation = Incarnation(reader.u128()?);
-        let mut text = || {
-            let bytes = reader.bytes()?;
-            if bytes.len() > ADDRESS_BYTES_MAX {
-                return Err(CodecError("a text of at most 300 bytes"));
-            }
-            String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
-        };
-        let peer_address = text()?;
-        let client_address = text()?;
-        let zone = text()?;
+        let peer_address = decode_text(reader)?;
+        let client_address = decode_text(reader)?;
+        let zone = decode_text(reader)?;
         let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
         Ok(Self { node, incarnation, peer_address, client_address, zone, weight })
     }
@@ -164,11 +168,7 @@ impl ShardRow {
     /// Appends the encoded shard row to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.shard.0);
-        put_u8(out, u8::from(self.arc.is_some()));
-        if let Some(arc) = self.arc {
-            put_u64(out, arc.first.0);
-            put_u64(out, arc.last.0);
-        }
+        put_option(out, self.arc, |out, arc| arc.encode(out));
         put_varint(out, self.epoch.0);
         encode_places(&self.replicas, out);
     }
@@ -179,35 +179,36 @@ impl ShardRow {
     /// Fails if the bytes are corrupt.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let shard = ShardId(reader.varint()?);
-        let arc = if reader.bool()? {
-            Some(Arc { first: Position(reader.u64()?), last: Position(reader.u64()?) })
-        } else {
-            None
-        };
+        let arc = reader.option(Arc::decode)?;
         let epoch = Epoch(reader.varint()?);
-        let count = reader.count(2)?;
-        let place = |_| Ok(ReplicaPlace { replica: ReplicaId(reader.varint()?), node: NodeId(reader.varint()?) });
-        let replicas = (0..count).map(place).collect::<Result<_, _>>()?;
+        let replicas = (0..reader.count(2)?).map(|_| decode_place(reader)).collect::<Result<_, _>>()?;
         Ok(Self { shard, arc, epoch, replicas })
     }
 }
 
 /// Appends a list of replicas to `out`, as a count followed by pairs of replica id and node id.
 pub(crate) fn encode_places(places: &[ReplicaPlace], out: &mut Vec<u8>) {
-    put_varint(out, places.len() as u64);
-    for place in places {
+    put_list(out, places, |out, place| {
         put_varint(out, place.replica.0);
         put_varint(out, place.node.0);
-    }
+    });
 }
 
 /// Decodes a list of replicas written by [`encode_places`].
 pub(crate) fn decode_places(reader: &mut Reader) -> Result<Vec<ReplicaPlace>, CodecError> {
-    let count = reader.count(2)?;
-    if count > PLACES_MAX {
-        return Err(CodecError("as many replicas as a group may have"));
+    let count = reader.count_at_most(2, PLACES_MAX, CodecError("as many replicas as a group may have"))?;
+    (0..count).map(|_| decode_place(reader)).collect()
+}
+
+fn decode_place(reader: &mut Reader) -> Result<ReplicaPlace, CodecError> {
+    Ok(ReplicaPlace { replica: ReplicaId(reader.varint()?), node: NodeId(reader.varint()?) })
+}
+
+/// Decodes an address or a zone name: a UTF-8 string of at most [`ADDRESS_BYTES_MAX`] bytes.
+pub(crate) fn decode_text(reader: &mut Reader) -> Result<String, CodecError> {
+    let bytes = reader.bytes()?;
+    if bytes.len() > ADDRESS_BYTES_MAX {
+        return Err(CodecError("a text of at most 300 bytes"));
     }
-    (0..count)
-        .map(|_| Ok(ReplicaPlace { replica: ReplicaId(reader.varint()?), node: NodeId(reader.varint()?) }))
-        .collect()
+    String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
 }

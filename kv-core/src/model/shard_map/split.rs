@@ -1,7 +1,7 @@
 //! Shard splits, in which part of a parent shard's arc moves to a new child shard.
 
 use crate::model::{
-    codec::{CodecError, Reader, put_u64, put_u128, put_varint},
+    codec::{CodecError, Reader, put_list, put_u64, put_u128, put_varint},
     shard_map::{
         Arc, ReplicaPlace,
         rows::{decode_places, encode_places},
@@ -40,8 +40,7 @@ impl Split {
         put_u64(out, self.cut.0);
         put_varint(out, self.epoch.0);
         encode_places(&self.replicas, out);
-        put_varint(out, self.ready.len() as u64);
-        self.ready.iter().for_each(|node| put_varint(out, node.0));
+        put_list(out, &self.ready, |out, node| put_varint(out, node.0));
     }
 
     /// Decodes a split written by [`Split::encode`].
@@ -92,8 +91,7 @@ pub struct DroppedChild {
 impl DroppedChild {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.shard.0);
-        put_u64(out, self.arc.first.0);
-        put_u64(out, self.arc.last.0);
+        self.arc.encode(out);
         put_u128(out, self.sum);
         for number in [self.records, self.bytes, self.data_bytes] {
             put_varint(out, number);
@@ -101,11 +99,9 @@ impl DroppedChild {
     }
 
     pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
-        let shard = ShardId(reader.varint()?);
-        let arc = Arc { first: Position(reader.u64()?), last: Position(reader.u64()?) };
         Ok(Self {
-            shard,
-            arc,
+            shard: ShardId(reader.varint()?),
+            arc: Arc::decode(reader)?,
             sum: reader.u128()?,
             records: reader.varint()?,
             bytes: reader.varint()?,

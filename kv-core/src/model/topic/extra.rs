@@ -6,10 +6,10 @@ use std::ops::Range;
 use super::{
     keys::{Name, Slot},
     offsets::{NUMBER_MAX, number},
-    records::{Decoded, GROUPS_MAX, name, open, put_name},
+    records::{GROUPS_MAX, name, open, put_name},
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_list, put_u8, put_u32, put_u64, put_varint},
+    codec::{CodecError, Decoded, Reader, put_list, put_u8, put_u32, put_u64, put_varint},
     error::Error,
     types::{Entry, Ttl},
 };

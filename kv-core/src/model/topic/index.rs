@@ -3,11 +3,10 @@
 use super::{
     extra::put_number,
     offsets::{NUMBER_MAX, Offsets, number},
-    records::Decoded,
     small_records::Record,
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_list},
+    codec::{CodecError, Decoded, Reader, put_list},
     types::Entry,
 };
 

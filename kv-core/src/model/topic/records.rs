@@ -6,7 +6,7 @@ use super::{
     offsets::{Offsets, number},
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u32, put_u64, put_varint},
+    codec::{CodecError, Decoded, Reader, put_bytes, put_list, put_u8, put_u32, put_u64, put_varint},
     refusal::Refusal,
     types::{Entry, LogTime, Revision, Ttl},
 };
@@ -24,8 +24,6 @@ pub const DEAD_MAX: u64 = 1_024;
 /// The magic bytes at the start of a head record, which identify the record type and format version.
 const HEAD_FORMAT: u32 = u32::from_le_bytes(*b"\xffTH1");
 const GROUP_FORMAT: u32 = u32::from_le_bytes(*b"\xffTG1");
-
-pub(super) type Decoded<T> = Result<T, CodecError>;
 
 /// The retention and delivery limits of a topic partition. A value of 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -11,10 +11,10 @@ use super::{
     command::{Publication, REASON_BYTES_MAX},
     extra::put_number,
     offsets::number,
-    records::{DEAD_MAX, Decoded, open, read_u32_varint},
+    records::{DEAD_MAX, open, read_u32_varint},
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+    codec::{CodecError, Decoded, Reader, put_bytes, put_map, put_u8, put_u32, put_u64},
     types::{Entry, Value},
 };
 
@@ -170,11 +170,10 @@ impl Record for DeadLetterReasons {
     const FORMAT: [u8; 4] = *b"\xffTF1";
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.len() as u64);
-        for (offset, reason) in &self.0 {
+        put_map(out, &self.0, |out, offset, reason| {
             put_number(out, *offset);
             put_bytes(out, reason);
-        }
+        });
     }
 
     fn decode_fields(reader: &mut Reader) -> Decoded<Self> {

@@ -15,7 +15,7 @@ pub use self::{
     rejected_write::{RejectedWrite, RejectionFields},
 };
 use super::{
-    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
+    codec::{CodecError, Decoded, Reader, put_bytes, put_list, put_option, put_u8, put_u64, put_varint},
     counter::Bounds,
     error::Error,
     level::Level,
@@ -338,11 +338,10 @@ impl Transaction {
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.encode_steps(out);
-        put_u8(out, u8::from(self.session.is_some()));
-        if let Some(stamp) = self.session {
+        put_option(out, self.session, |out, stamp| {
             put_u8(out, u8::from(stamp.user != UserId::NOBODY));
             encode_stamp(stamp, out);
-        }
+        });
     }
 
     /// Encodes the transaction without its `session` field (the idempotency key).
@@ -362,17 +361,14 @@ impl Transaction {
             put_list(out, self.topic.as_slice(), |out, command| command.encode(out));
         }
 
-        put_varint(out, self.requirements.len() as u64);
-        for (key, revision) in &self.requirements {
+        put_list(out, &self.requirements, |out, (key, revision)| {
             put_bytes(out, key.as_bytes());
             put_varint(out, revision.0);
-        }
+        });
 
-        put_varint(out, self.reads.len() as u64);
-        self.reads.iter().for_each(|key| put_bytes(out, key.as_bytes()));
+        put_list(out, &self.reads, |out, key| put_bytes(out, key.as_bytes()));
 
-        put_varint(out, self.mutations.len() as u64);
-        for Mutation { key, put } in &self.mutations {
+        put_list(out, &self.mutations, |out, Mutation { key, put }| {
             put_bytes(out, key.as_bytes());
             match put {
                 None => put_u8(out, 0),
@@ -386,15 +382,12 @@ impl Transaction {
                     put_varint(out, lifetime.ttl().map_or(0, Ttl::millis));
                 }
             }
-        }
+        });
     }
 
     pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let steps = Self::decode_steps(reader)?;
-        let session = match reader.bool()? {
-            true => Some(reader.bool().and_then(|has_user| decode_stamp(reader, has_user))?),
-            false => None,
-        };
+        let session = reader.option(|reader| reader.bool().and_then(|has_user| decode_stamp(reader, has_user)))?;
         Ok(Self { session, ..steps })
     }
 
@@ -408,7 +401,7 @@ impl Transaction {
             if has_bounds && !increments.iter().any(|increment| increment.bounds.is_set()) {
                 return Err(CodecError("an increment with bounds"));
             }
-            topic = reader.bool()?.then(|| TopicCommand::decode(reader).map(Box::new)).transpose()?;
+            topic = reader.option(TopicCommand::decode)?.map(Box::new);
             if increments.is_empty() && topic.is_none() {
                 return Err(CodecError("an increment, or a command on a topic"));
             }
@@ -444,9 +437,6 @@ fn decode_bounded_increment(reader: &mut Reader) -> Result<Increment, CodecError
 }
 
 /// Decodes a list of at most [`TRANSACTION_KEYS_MAX`] items.
-pub(crate) fn decode_list<T>(
-    reader: &mut Reader,
-    item: fn(&mut Reader) -> Result<T, CodecError>,
-) -> Result<Vec<T>, CodecError> {
+pub(crate) fn decode_list<T>(reader: &mut Reader, item: fn(&mut Reader) -> Decoded<T>) -> Decoded<Vec<T>> {
     reader.list(TRANSACTION_KEYS_MAX, item)
 }

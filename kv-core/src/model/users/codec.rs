@@ -10,11 +10,11 @@ use super::{
     TokenHash, USERS_MAX, User, UserChange, UserStoreCommand, Users,
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+    codec::{
+        CodecError, Decoded, Reader, put_bytes, put_list, put_map, put_option, put_u8, put_u32, put_u64, put_varint,
+    },
     types::{NodeId, UserId},
 };
-
-type Decoded<T> = Result<T, CodecError>;
 
 const FORMAT: u8 = 1;
 
@@ -24,8 +24,7 @@ impl Users {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT, u8::from(self.is_on)];
         put_varint(&mut out, self.version);
-        put_varint(&mut out, self.by_name.len() as u64);
-        self.iter().for_each(|user| put_user(&mut out, user));
+        put_map(&mut out, &self.by_name, |out, _, user| put_user(out, user));
         out
     }
 
@@ -131,7 +130,7 @@ impl UserStoreCommand {
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
             1 => Self::Read(credential(reader)?, reader.varint()?),
-            2 => Self::Record(credential(reader)?, AuditEvent::decode(reader)?, option(reader, change)?),
+            2 => Self::Record(credential(reader)?, AuditEvent::decode(reader)?, reader.option(change)?),
             3 => Self::Restore(Arc::new(Users::decode(reader.bytes()?)?)),
             4 => Self::Event(AuditEvent::decode(reader)?),
             _ => return Err(CodecError("a known command for the user store")),
@@ -148,7 +147,7 @@ fn put_change(out: &mut Vec<u8>, change: &UserChange) {
         UserChange::Enable(user, kept) => {
             put_u8(out, 3);
             put_user(out, user);
-            put_list(out, kept);
+            put_strings(out, kept);
         }
         UserChange::Revoke(name) => put_named(out, 4, name),
         UserChange::SetPermissions(name, permissions) => {
@@ -168,7 +167,7 @@ fn put_change(out: &mut Vec<u8>, change: &UserChange) {
 }
 
 fn change(reader: &mut Reader) -> Decoded<UserChange> {
-    let limit = |reader: &mut Reader| option(reader, Reader::u32);
+    let limit = |reader: &mut Reader| reader.option(Reader::u32);
     Ok(match reader.u8()? {
         1 => UserChange::Add(user(reader)?),
         2 => UserChange::NewAdministrator(user(reader)?),
@@ -213,11 +212,10 @@ fn put_user(out: &mut Vec<u8>, user: &User) {
     let Limits { operations, bytes, connections } = user.limits;
     [operations, bytes, connections].into_iter().for_each(|limit| put_u32(out, limit));
     out.extend(user.token.0);
-    put_varint(out, user.former.len() as u64);
-    for (token, until) in &user.former {
+    put_list(out, &user.former, |out, (token, until)| {
         out.extend(token.0);
         put_varint(out, *until);
-    }
+    });
 }
 
 fn user(reader: &mut Reader) -> Decoded<User> {
@@ -239,8 +237,8 @@ impl UserId {
 }
 
 fn put_permissions(out: &mut Vec<u8>, permissions: &Rights) {
-    put_list(out, &permissions.read);
-    put_list(out, &permissions.write);
+    put_strings(out, &permissions.read);
+    put_strings(out, &permissions.write);
     out.extend([u8::from(permissions.monitor) | u8::from(permissions.backup) << 1, u8::from(permissions.admin)]);
 }
 
@@ -271,23 +269,11 @@ fn text(reader: &mut Reader, bytes_max: usize) -> Decoded<String> {
     String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
 }
 
-fn put_list(out: &mut Vec<u8>, items: &[impl AsRef<[u8]>]) {
-    put_varint(out, items.len() as u64);
-    items.iter().for_each(|item| put_bytes(out, item.as_ref()));
+fn put_strings(out: &mut Vec<u8>, items: &[impl AsRef<[u8]>]) {
+    put_list(out, items, |out, item| put_bytes(out, item.as_ref()));
 }
 
 fn list<T>(reader: &mut Reader, count_max: usize, item: impl Fn(&mut Reader) -> Decoded<T>) -> Decoded<Vec<T>> {
-    let count = Some(reader.count(1)?).filter(|count| *count <= count_max).ok_or(CodecError("a shorter list"))?;
+    let count = reader.count_at_most(1, count_max, CodecError("a shorter list"))?;
     (0..count).map(|_| item(reader)).collect()
-}
-
-fn put_option<T>(out: &mut Vec<u8>, value: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
-    put_u8(out, u8::from(value.is_some()));
-    if let Some(value) = value {
-        put(out, value);
-    }
-}
-
-fn option<T>(reader: &mut Reader, item: impl FnOnce(&mut Reader) -> Decoded<T>) -> Decoded<Option<T>> {
-    reader.bool()?.then(|| item(reader)).transpose()
 }

@@ -16,11 +16,10 @@ use super::{
     totals::{GROUP_BYTES, Grouping, Tally, Totals},
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u64},
+    codec::{CodecError, Reader, put_bytes, put_option},
     error::{Error, ErrorKind},
     range::KeyRange,
     shard_map::{Arc, ShardMap},
-    types::Position,
 };
 
 /// The format version, which is the first byte of an encoded scan partition.
@@ -52,11 +51,9 @@ impl Partition {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT];
-        put_u64(&mut out, self.arc.first.0);
-        put_u64(&mut out, self.arc.last.0);
+        self.arc.encode(&mut out);
         put_bytes(&mut out, &self.range.from);
-        put_u8(&mut out, u8::from(self.range.to.is_some()));
-        self.range.to.iter().for_each(|to| put_bytes(&mut out, to));
+        put_option(&mut out, self.range.to.as_deref(), put_bytes);
         out.extend(checksum(&out));
         out
     }
@@ -75,8 +72,8 @@ impl Partition {
     }
 
     fn read(mut reader: Reader) -> Result<Self, CodecError> {
-        let arc = Arc { first: Position(reader.u64()?), last: Position(reader.u64()?) };
-        let range = KeyRange { from: reader.bytes()?, to: reader.bool()?.then(|| reader.bytes()).transpose()? };
+        let arc = Arc::decode(&mut reader)?;
+        let range = KeyRange { from: reader.bytes()?, to: reader.option(Reader::bytes)? };
         reader.finish().map(|()| Self { range, arc })
     }
 }

@@ -11,7 +11,7 @@ use crate::{
         codec::hex,
         range::successor,
         ring::position,
-        types::{Entry, Key, Revision, Value},
+        types::{Entry, Key, Position, Revision, Value},
     },
     routing::scan::{Found, ScanMerger},
 };

@@ -30,7 +30,7 @@ use bytes::Bytes;
 
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_u8, put_varint},
+        codec::{CodecError, Reader, put_option, put_varint},
         command::{ClusterCommand, ClusterOutcome, NoChangeReason},
         level::Level,
         policy::{Policy, PolicyChange},
@@ -153,7 +153,7 @@ impl ClusterState {
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
                 let reported_index = LogIndex(reader.varint()?);
-                let plan = if reader.bool()? { Some(Plan::decode(&mut reader)?) } else { None };
+                let plan = reader.option(Plan::decode)?;
                 if row.shard != ShardId(id) {
                     return Err(CodecError("a row under its own number"));
                 }
@@ -400,10 +400,7 @@ impl ClusterRow {
         let mut record = Vec::new();
         self.row.encode(&mut record);
         put_varint(&mut record, self.reported_index.0);
-        put_u8(&mut record, u8::from(self.plan.is_some()));
-        if let Some(plan) = &self.plan {
-            plan.encode(&mut record);
-        }
+        put_option(&mut record, self.plan.as_ref(), |out, plan| plan.encode(out));
         (key(KIND_ROW, self.row.shard.0), Some(record))
     }
 }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::model::{
     backup::{BackupNotes, Restore},
-    codec::{CodecError, Reader, put_u8, put_u64, put_u128, put_varint},
+    codec::{CodecError, Reader, put_list, put_option, put_u8, put_u64, put_u128, put_varint},
     command::two_phase::LockId,
     configuration::Configuration,
     level::Level,
@@ -268,32 +268,25 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
 
     put_varint(out, header.index.0);
     put_varint(out, header.term.0);
-    put_u8(out, u8::from(header.arc.is_some()));
-    if let Some(arc) = header.arc {
-        put_u64(out, arc.first.0);
-        put_u64(out, arc.last.0);
-    }
+    put_option(out, header.arc, |out, arc| arc.encode(out));
     put_varint(out, header.epoch.0);
     put_varint(out, header.revision.0);
     put_varint(out, header.last_session.0);
 
-    put_varint(out, header.terms.len() as u64);
-    for (term, first) in &header.terms {
+    put_list(out, &header.terms, |out, (term, first)| {
         put_varint(out, term.0);
         put_varint(out, first.0);
-    }
+    });
 
-    put_varint(out, configurations.len() as u64);
-    for (index, configuration) in configurations {
+    put_list(out, configurations, |out, (index, configuration)| {
         put_varint(out, index.0);
         configuration.encode(out);
-    }
+    });
 
     // Fields that were added to split children later are stored in the later sections, so that the earlier sections
     // keep their format.
     if header.level > Level::FIRST {
-        put_varint(out, header.offshoots.len() as u64);
-        header.offshoots.iter().for_each(|split_child| split_child.encode(out));
+        put_list(out, &header.offshoots, |out, split_child| split_child.encode(out));
         put_varint(out, header.strays_since.0);
         if has_time {
             put_varint(out, header.time.0);
@@ -302,14 +295,12 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
     }
 
     if header.level >= Level::GENERATIONS {
-        put_varint(out, header.generations.len() as u64);
-        for (generation, begins_after) in &header.generations {
+        put_list(out, &header.generations, |out, (generation, begins_after)| {
             put_varint(out, generation.0);
             put_varint(out, begins_after.0);
-        }
+        });
         header.offshoots.iter().for_each(|split_child| put_varint(out, Generation::number(split_child.generation)));
-        put_varint(out, header.dropped.len() as u64);
-        header.dropped.iter().for_each(|child| child.encode(out));
+        put_list(out, &header.dropped, |out, child| child.encode(out));
     }
 
     if has_notes {
@@ -333,19 +324,12 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
 
     let index = LogIndex(reader.varint()?);
     let term = Term(reader.varint()?);
-    let arc = if reader.bool()? {
-        Some(shard_map::Arc { first: Position(reader.u64()?), last: Position(reader.u64()?) })
-    } else {
-        None
-    };
+    let arc = reader.option(shard_map::Arc::decode)?;
     let epoch = Epoch(reader.varint()?);
     let revision = Revision(reader.varint()?);
     let last_session = SessionId(reader.varint()?);
 
-    let count = reader.count(2)?;
-    if count > TERMS_MAX {
-        return Err(CodecError("at most 4,096 terms"));
-    }
+    let count = reader.count_at_most(2, TERMS_MAX, CodecError("at most 4,096 terms"))?;
     let mut terms = Vec::with_capacity(count);
     for _ in 0..count {
         terms.push((Term(reader.varint()?), LogIndex(reader.varint()?)));
@@ -354,11 +338,8 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         return Err(CodecError("terms that rise"));
     }
 
-    let count = reader.count(8)?;
-    let mut configurations = Vec::with_capacity(count);
-    for _ in 0..count {
-        configurations.push((LogIndex(reader.varint()?), Configuration::decode(reader)?));
-    }
+    let configurations =
+        reader.unbounded_list(8, |reader| Ok((LogIndex(reader.varint()?), Configuration::decode(reader)?)))?;
     if !configurations.is_sorted_by(|a, b| a.0 < b.0) {
         return Err(CodecError("configurations that rise"));
     }
@@ -366,9 +347,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     let mut split_children = Vec::new();
     let mut strays_since = LogIndex(0);
     if level > Level::FIRST {
-        for _ in 0..reader.count(24)? {
-            split_children.push(SplitChild::decode(reader)?);
-        }
+        split_children = (0..reader.count(24)?).map(|_| SplitChild::decode(reader)).collect::<Result<_, _>>()?;
         strays_since = LogIndex(reader.varint()?);
     }
     let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut split_children)? } else { LogTime(0) };
@@ -412,10 +391,7 @@ fn decode_notes(
 }
 
 fn decode_dropped(reader: &mut Reader) -> Result<Vec<DroppedChild>, CodecError> {
-    let count = reader.count(36)?;
-    if count > DROPPED_MAX {
-        return Err(CodecError("at most 64 dropped children"));
-    }
+    let count = reader.count_at_most(36, DROPPED_MAX, CodecError("at most 64 dropped children"))?;
     (0..count).map(|_| DroppedChild::decode(reader)).collect()
 }
 
@@ -428,10 +404,7 @@ fn decode_generations(
     reader: &mut Reader,
     split_children: &mut [SplitChild],
 ) -> Result<Vec<(Generation, Revision)>, CodecError> {
-    let count = reader.count(2)?;
-    if count > GENERATIONS_MAX {
-        return Err(CodecError("at most 64 generations"));
-    }
+    let count = reader.count_at_most(2, GENERATIONS_MAX, CodecError("at most 64 generations"))?;
     let mut generations = Vec::with_capacity(count);
     for _ in 0..count {
         let generation = Generation::of(reader.varint()?).ok_or(CodecError("a generation above 0"))?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_u8, put_varint},
+        codec::{CodecError, Reader, put_map, put_option, put_varint},
         types::{LogIndex, ReplicaId, ShardId},
     },
     storage::disk::SegmentNumber,
@@ -143,23 +143,18 @@ impl ShardTable {
 
     /// Encodes the shard table and appends it to `out`.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.rows.len() as u64);
-        for (shard, row) in &self.rows {
+        put_map(out, &self.rows, |out, shard, row| {
             put_varint(out, shard.0);
             put_varint(out, row.replica.0);
             put_hard_state(out, &row.hard_state);
             put_boundary(out, &row.boundary);
             put_varint(out, row.last.0);
-            put_u8(out, u8::from(row.install.is_some()));
-            if let Some(install) = &row.install {
-                put_install(out, install);
-            }
-        }
-        put_varint(out, self.tombstones.len() as u64);
-        for (replica, shard) in &self.tombstones {
+            put_option(out, row.install.as_ref(), put_install);
+        });
+        put_map(out, &self.tombstones, |out, replica, shard| {
             put_varint(out, replica.0);
             put_varint(out, shard.0);
-        }
+        });
     }
 
     /// Decodes a table written by [`ShardTable::encode`].
@@ -176,7 +171,7 @@ impl ShardTable {
                 hard_state: read_hard_state(&mut reader)?,
                 boundary: read_boundary(&mut reader)?,
                 last: LogIndex(reader.varint()?),
-                install: if reader.bool()? { Some(read_install(&mut reader)?) } else { None },
+                install: reader.option(read_install)?,
                 live_segments: VecDeque::new(),
             };
             if row.last < row.boundary.index || row.hard_state.commit > row.last {

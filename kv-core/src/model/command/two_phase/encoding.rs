@@ -7,7 +7,7 @@ use super::{
     TransactionId,
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
+    codec::{CodecError, Decoded, Reader, put_bytes, put_list, put_option, put_u8, put_u64, put_varint},
     command::{RejectedWrite, Transaction},
     error::ErrorKind,
     refusal::Refusal,
@@ -18,8 +18,6 @@ use crate::model::{
     },
     types::{Entry, NodeId, Position, Revision, Sequence, SessionId, UserId},
 };
-
-type Decoded<T> = Result<T, CodecError>;
 
 impl Step {
     /// Appends the encoded step to `out`.
@@ -253,8 +251,7 @@ fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
             put_u8(out, if topic.is_some() { 4 } else { 1 });
             topic.iter().for_each(|result| result.encode(out));
             put_list(out, revisions, |out, revision| put_varint(out, revision.0));
-            put_u8(out, u8::from(reads.is_some()));
-            reads.iter().for_each(|reads| put_list(out, reads, put_entry));
+            put_option(out, reads.as_ref(), |out, reads| put_list(out, reads, put_entry));
         }
         Decision::NotDone(reason) => {
             put_u8(out, 2);
@@ -269,7 +266,7 @@ fn decision(reader: &mut Reader) -> Decoded<Decision> {
         tag @ (1 | 4) => {
             let topic = (tag == 4).then(|| TopicResult::decode(reader)).transpose()?;
             let revisions = decode_list(reader, |reader| reader.varint().map(Revision))?;
-            let reads = if reader.bool()? { Some(decode_list(reader, entry)?) } else { None };
+            let reads = reader.option(|reader| decode_list(reader, entry))?;
             Ok(Decision::Committed { revisions, reads, topic })
         }
         2 => Ok(Decision::NotDone(abort_reason(reader)?)),

@@ -14,7 +14,7 @@ use fastbloom::BloomFilter;
 use super::{FileIndex, HASHES_MAX, PackedSectionHandle};
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+        codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u32, put_u64, put_varint},
         types::LogIndex,
     },
     storage::file_tree::block::BLOCK_BYTES_MAX,
@@ -39,12 +39,11 @@ impl FileIndex {
         put_varint(out, self.filter_bytes() / 8);
         self.filter.iter().flat_map(BloomFilter::iter).for_each(|word| put_u64(out, word));
         put_bytes(out, &self.keys);
-        put_varint(out, self.handles.len() as u64);
-        for handle in &self.handles {
+        put_list(out, &self.handles, |out, handle| {
             put_u64(out, handle.extent);
             put_u32(out, handle.crc);
             put_u32(out, handle.key_end);
-        }
+        });
         self.decompressed.iter().for_each(|bytes| put_u32(out, *bytes));
     }
 
@@ -61,12 +60,12 @@ impl FileIndex {
         }
         let seed = reader.u64()?;
         let hashes = reader.u8()?;
-        let words = list(reader, Reader::u64)?;
+        let words = reader.unbounded_list(size_of::<u64>(), Reader::u64)?;
         let filter =
             (hashes > 0 && !words.is_empty()).then(|| BloomFilter::from_vec(words).seed(&0).hashes(hashes.into()));
 
         let keys = reader.bytes()?.to_vec();
-        let handles = list(reader, |reader| {
+        let handles = reader.unbounded_list(size_of::<PackedSectionHandle>(), |reader| {
             Ok(PackedSectionHandle { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
         })?;
 
@@ -89,14 +88,4 @@ impl FileIndex {
         let index = Self { based_on, state, file_bytes, seed, filter, keys, handles, decompressed, checksum: 0 };
         Ok(Self { checksum: index.compute_checksum(), ..index })
     }
-}
-
-/// Decodes a count followed by that many items, into a vector with no spare capacity.
-fn list<T>(reader: &mut Reader, item: impl Fn(&mut Reader) -> Result<T, CodecError>) -> Result<Vec<T>, CodecError> {
-    let count = reader.count(size_of::<T>())?;
-    let mut items = Vec::with_capacity(count);
-    for _ in 0..count {
-        items.push(item(reader)?);
-    }
-    Ok(items)
 }

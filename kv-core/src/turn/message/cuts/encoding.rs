@@ -5,15 +5,13 @@ use bytes::Bytes;
 use super::{CUT_ITEMS_MAX, CutMessage, CutPurpose, CutRefusal, CutStep, PinReport, ReadyLeader};
 use crate::model::{
     backup::CutId,
-    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64},
+    codec::{CodecError, Decoded, Reader, put_bytes, put_list, put_option, put_u8, put_u64},
     command::two_phase::LockId,
     range::{KeyRange, RangeSet},
     shard_map::Arc,
     snapshot::{CutName, Loss, SnapshotPart},
     types::{LogIndex, NodeId, Position, Revision, ShardId, Term, UserId},
 };
-
-type Decoded<T> = Result<T, CodecError>;
 
 impl CutMessage {
     /// Encodes the message for the network, excluding its `keys` field.
@@ -145,17 +143,14 @@ fn purpose(reader: &mut Reader) -> Decoded<CutPurpose> {
 
 fn put_range(out: &mut Vec<u8>, range: &KeyRange) {
     put_bytes(out, &range.from);
-    put_u8(out, range.to.is_some().into());
-    range.to.iter().for_each(|to| put_bytes(out, to));
+    put_option(out, range.to.as_deref(), put_bytes);
 }
 
 fn range_set(bytes: Bytes) -> Decoded<RangeSet> {
     // Pins keep the range bounds for a long time, so copy them rather than keep the message's buffer alive.
     let mut reader = Reader::new(Bytes::copy_from_slice(&bytes));
     let ranges = reader.list(RangeSet::RANGES_MAX, |reader| {
-        let from = reader.bytes()?;
-        let to = if reader.bool()? { Some(reader.bytes()?) } else { None };
-        let range = KeyRange { from, to };
+        let range = KeyRange { from: reader.bytes()?, to: reader.option(Reader::bytes)? };
         range.check().map(|()| range).map_err(|_| CodecError("a bound of a range"))
     })?;
     reader.finish()?;
@@ -164,16 +159,13 @@ fn range_set(bytes: Bytes) -> Decoded<RangeSet> {
 
 fn put_leader(out: &mut Vec<u8>, leader: &ReadyLeader) {
     put_numbers(out, &[leader.shard.0, leader.term.0]);
-    put_u8(out, leader.arc.is_some().into());
-    if let Some(arc) = leader.arc {
-        put_numbers(out, &[arc.first.0, arc.last.0]);
-    }
+    put_option(out, leader.arc, |out, arc| arc.encode(out));
 }
 
 fn leader(reader: &mut Reader) -> Decoded<ReadyLeader> {
     let shard = ShardId(reader.u64()?);
     let term = Term(reader.u64()?);
-    let arc = if reader.bool()? { Some(arc(reader)?) } else { None };
+    let arc = reader.option(arc)?;
     Ok(ReadyLeader { shard, term, arc })
 }
 
@@ -197,7 +189,7 @@ fn report(reader: &mut Reader) -> Decoded<PinReport> {
 }
 
 fn arc(reader: &mut Reader) -> Decoded<Arc> {
-    let arc = Arc { first: Position(reader.u64()?), last: Position(reader.u64()?) };
+    let arc = Arc::decode(reader)?;
     if arc.first <= arc.last { Ok(arc) } else { Err(CodecError("an arc")) }
 }
 
