@@ -112,8 +112,7 @@ impl LogStore {
 
         // The next append is matched against the boundary's term, so read that term before removing its entry.
         let term = self.term_at(to)?;
-        while self.entries.front().is_some_and(|entry| entry.index <= to.0) {
-            let removed = self.entries.pop_front().expect("there is a front");
+        while let Some(removed) = self.entries.pop_front_if(|entry| entry.index <= to.0) {
             self.bytes -= ENTRY_BYTES + removed.data.len();
         }
         debug_assert_eq!(

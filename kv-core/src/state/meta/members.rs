@@ -166,10 +166,7 @@ impl ClusterState {
             }
 
             // A removed node will never report that it deleted these replicas, so drop them from the list now.
-            let gone: Vec<_> =
-                self.removed.iter().filter(|(_, at)| **at == node).map(|(replica, _)| *replica).collect();
-            for replica in gone {
-                self.removed.remove(&replica);
+            for (replica, _) in self.removed.extract_if(.., |_, at| *at == node) {
                 changes.push((key(KIND_REMOVED, replica.0), None));
             }
         }

@@ -243,9 +243,7 @@ impl Row {
         }
 
         // A truncation point implies a durable checkpoint at or above it, so a snapshot install below it is complete.
-        if self.install.as_ref().is_some_and(|install| install.index < new.index) {
-            self.install = None;
-        }
+        self.install.take_if(|install| install.index < new.index);
 
         while self.live_segments.front().is_some_and(|(_, last)| *last <= new.index) {
             self.live_segments.pop_front();
