@@ -294,8 +294,7 @@ impl ShardCut {
                     self.state = state;
                     self.nodes.sort_by_key(|other| *other != node);
                 }
-                // Any response, even an error, measures the round-trip time. Nodes running release 0.1.2 reject the
-                // renewal.
+                // Any response, even an error, measures the round-trip time.
                 (Stage::Measure, _) if !is_late => {}
                 (Stage::Hold | Stage::Confirm, Ok(BackupAnswer::Done)) => {}
                 (Stage::Offer, Ok(BackupAnswer::Offered(files))) => self.offers.push((node, files)),

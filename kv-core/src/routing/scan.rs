@@ -71,12 +71,11 @@ pub struct PageRequest {
     /// Soft limit on the page's size in bytes, from 1 to [`PAGE_BYTES_MAX`]. The entry that reaches the limit is the
     /// last one in the page.
     pub bytes_max: usize,
-    /// If set, the page ends before any entry larger than this many bytes. Nodes running an older release return the
-    /// entry anyway.
+    /// If set, the page ends before any entry larger than this many bytes.
     pub entry_bytes_max: Option<usize>,
     /// If set, the shard returns totals for each group of keys instead of the entries, scanning in ascending key order.
-    /// `bytes_max` then limits the bytes read, and the request's other limits are ignored. Nodes running an older
-    /// release return entries anyway.
+    /// `bytes_max` then limits the bytes read, and the request's other limits are ignored. The client's in-memory store
+    /// returns entries anyway.
     pub totals: Option<Grouping>,
 }
 

@@ -34,8 +34,8 @@ struct Grant {
 }
 
 impl PeerSpace {
-    /// Records the disk space that a peer's ping grants for delayed topic messages. `bytes` is `None` for older builds,
-    /// which make no grants.
+    /// Records the disk space that a peer's ping grants for delayed topic messages. `bytes` is `None` if the ping
+    /// carries no grant.
     pub(crate) fn record_grant(&mut self, peer: NodeId, bytes: Option<u64>) {
         let Some(bytes) = bytes else { return };
         let grant = self.grants.entry(peer).or_default();

@@ -41,8 +41,7 @@ pub const HOLD_MICROS_MAX: u64 = 10_000_000;
 /// Maximum time that a leader takes to respond to a backup's `Prepare` step, in microseconds. A leader that isn't ready
 /// by then responds with [`BackupAnswer::Pending`].
 pub const PREPARE_ANSWER_MICROS: u64 = 4_000_000;
-/// Maximum time that a replica takes to respond to a backup's `Offer` step, in microseconds. The `kv` CLI of release
-/// 0.1.2 relies on the replica waiting this long, because it doesn't retry the step.
+/// Maximum time that a replica takes to respond to a backup's `Offer` step, in microseconds.
 pub const OFFER_ANSWER_MICROS: u64 = 20_000_000;
 /// How long a node retains a backup's checkpoint files after the last step that referred to them, in microseconds.
 pub const KEEP_MICROS: u64 = 60_000_000;

@@ -57,7 +57,7 @@ impl Consensus {
     ///
     /// Invariant: from now on the replica never campaigns, even on `TimeoutNow`. If it won, the group would need
     /// another election once the node is gone. Nodes that shut down together would also keep passing leadership back
-    /// and forth. Nodes running release 0.1.0 don't follow this rule, and still accept leadership while shutting down.
+    /// and forth.
     pub(crate) fn prepare_to_stop(&mut self) {
         self.leadership.is_stopping = true;
         self.transfers.reset_offers();

@@ -22,13 +22,13 @@ struct Shards {
     /// The last hash ring position of each shard.
     ends: BTreeSet<u64>,
     /// The scripted conditions for each page request of the test. Each has the hash ring position at which a shard
-    /// splits just before the request, if any, and whether the responding node runs an older release.
+    /// splits just before the request, if any, and whether the response has entries instead of totals.
     events: Vec<(Option<u64>, bool)>,
 }
 
 impl Shards {
     fn page(&mut self, request: &PageRequest) -> Page {
-        let (split, is_older) = self.events.pop().unwrap_or_default();
+        let (split, returns_entries) = self.events.pop().unwrap_or_default();
         self.ends.extend(split);
 
         let end = self.ends.range(request.arc.first.0..).next().map_or(u64::MAX, |end| *end);
@@ -45,7 +45,7 @@ impl Shards {
 
         let next = entries.last().map(|last| successor(last.key.as_bytes()));
         let mut groups = Vec::new();
-        if let Some(grouping) = request.totals.as_ref().filter(|_| !is_older) {
+        if let Some(grouping) = request.totals.as_ref().filter(|_| !returns_entries) {
             let mut tally = Tally::new(grouping);
             entries.drain(..).for_each(|found| tally.count(found.key.as_bytes(), found.entry.value.as_bytes()));
             groups = tally.finish();

@@ -40,8 +40,6 @@ pub struct StateHeader {
     /// The shard's feature level, which determines the storage formats and commands that the shard uses.
     pub level: Level,
     /// The child shards that were split off from this shard but are not yet serving independently.
-    ///
-    /// This field can't be renamed, because it has been public since release 0.1.1. The same goes for `strays_since`.
     pub offshoots: Vec<SplitChild>,
     /// The log index of the last split or quorum loss recovery that may have left records in this shard which belong to
     /// another shard. It is 0 if no such records remain.

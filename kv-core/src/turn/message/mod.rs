@@ -121,7 +121,7 @@ pub enum PeerMessage {
         /// The byte offset of the requested chunk within the file.
         offset: u64,
         /// Number of additional chunks of the file that may be sent after the requested one, without waiting for
-        /// another request. Releases up to 0.1.1 never allow or send additional chunks.
+        /// another request.
         ahead: u32,
     },
     /// A chunk of a file in a Raft snapshot transfer.

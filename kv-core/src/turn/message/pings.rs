@@ -44,12 +44,13 @@ pub struct Ping {
     /// Whether the sender is currently ineligible to lead shards.
     pub is_ineligible: bool,
     /// Disk space in bytes that the sender grants for delayed topic messages until its next ping. The receiver's shard
-    /// leaders use it to limit how many of those messages they append. Older builds don't send this.
+    /// leaders use it to limit how many of those messages they append. It is `None` if the sender's
+    /// `Settings::level` is below 5.
     pub timer_bytes: Option<u64>,
     /// Whether all nodes that share a shard with the sender, other than the receiver, are responsive and able to append
     /// log entries.
     pub has_healthy_partners: bool,
-    /// Whether the sender can append log entries, even if it is ineligible to lead. Older builds never set this.
+    /// Whether the sender can append log entries, even if it is ineligible to lead.
     pub takes_entries: bool,
 }
 

@@ -24,7 +24,7 @@ impl CutMessage {
     }
 
     /// Encodes the message's key ranges, or returns `None` if they cover all keys. They are sent separately because
-    /// version 0.1.4 rejects a message with trailing bytes.
+    /// the message's wire format has no field for them, and [`Self::decode`] rejects trailing bytes.
     #[must_use]
     pub fn encode_keys(&self) -> Option<Bytes> {
         let mut out = Vec::new();

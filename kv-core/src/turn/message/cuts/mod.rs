@@ -31,8 +31,8 @@ pub struct CutMessage {
     pub cut: CutName,
     /// The request or response of the consistent cut protocol that the message carries.
     pub step: CutStep,
-    /// In a `Ready` or `Hold` message, the key ranges that the read snapshots need. Nodes running version 0.1.4 neither
-    /// send nor forward this field. Without it, the snapshots retain all keys.
+    /// In a `Ready` or `Hold` message, the key ranges that the read snapshots need. By default, the snapshots
+    /// retain all keys.
     pub keys: RangeSet,
 }
 
