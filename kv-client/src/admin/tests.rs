@@ -36,7 +36,6 @@ fn node(id: u64, zone: &str, replicas: usize) -> Node {
         is_slow: false,
         is_stalled: false,
         lacks_files: false,
-        is_too_old: None,
         data_bytes: None,
         room_bytes: None,
     }

@@ -330,9 +330,7 @@ fn every_listing_says_what_the_cluster_is_missing() {
     cluster.store.lock().map.level = 2;
     says(&cluster, "the cluster works at level 2; it rises to 6");
     cluster.store.lock().map.level = 1;
-    cluster.store.lock().members.released = [3].into();
-    says(&cluster, "members can't change until node 3 is upgraded");
-    cluster.store.lock().members.released.clear();
+    says(&cluster, "members can change once the nodes have agreed");
     cluster.raise_level();
     assert_eq!(json(&kv(&cluster, &["status", "-o", "json"]))["notes"], serde_json::json!([]));
     cluster.kill(2);

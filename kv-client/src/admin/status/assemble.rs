@@ -75,8 +75,6 @@ impl Layout {
                         .try_fold(0_u64, |sum, shard| Some(sum.saturating_add(shard.data_bytes?)))
                 }),
                 room_bytes: answer.and_then(|answer| answer.status.room_bytes),
-                // Every version that supports cluster levels reports a non-zero level.
-                is_too_old: answer.and_then(|answer| Some(answer.map.as_ref()?.level == 0)),
             }
         });
 

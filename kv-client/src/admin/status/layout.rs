@@ -143,8 +143,6 @@ pub struct Node {
     pub lacks_files: bool,
     /// The reason the node is not ready, or `None` if it is ready or didn't report a reason.
     pub unready_reason: Option<String>,
-    /// Whether the node's version is too old to support membership changes, or `None` if the node didn't respond.
-    pub is_too_old: Option<bool>,
     /// Total size in bytes of the keys and values in the latest checkpoints of the node's replicas, or `None` if not
     /// reported.
     pub data_bytes: Option<u64>,

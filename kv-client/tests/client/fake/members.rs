@@ -251,12 +251,6 @@ impl Store {
         standings.map(|known| known.node).collect()
     }
 
-    /// Returns the shard map as reported by `node`. Nodes that simulate release 0.1.0 omit the cluster level.
-    pub fn map_reported_by(&self, node: u64) -> v1::ShardMap {
-        let level = if self.members.released.contains(&node) { 0 } else { self.map.level };
-        v1::ShardMap { level, ..self.map.clone() }
-    }
-
     /// Returns the status of the shard's replica on `node`, or `None` if the node has no such replica.
     pub fn replica(&self, row: &v1::ShardRow, node: u64) -> Option<v1::ShardStatus> {
         let plan = self.map.plans.iter().find(|plan| plan.shard == row.shard);

@@ -222,7 +222,7 @@ impl Cluster for Service {
         Ok(Response::new(v1::TopologyResponse {
             cluster: store.cluster(),
             node: self.id,
-            map: Some(store.map_reported_by(self.id)),
+            map: Some(store.map.clone()),
             durability: v1::Durability::Sync.into(),
         }))
     }

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u128, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u128, put_varint},
     error::{Cause, Error},
     level::Level,
     policy::PolicyChange,
@@ -362,8 +362,7 @@ impl ClusterCommand {
             }
             Self::RecordUnreachableMinute { silent } => {
                 put_u8(out, TAG_RECORD_UNREACHABLE_MINUTE);
-                put_varint(out, silent.len() as u64);
-                silent.iter().for_each(|node| put_varint(out, node.0));
+                put_list(out, silent, |out, node| put_varint(out, node.0));
             }
             Self::MarkFilled { node } => {
                 put_u8(out, TAG_MARK_FILLED);
@@ -374,8 +373,7 @@ impl ClusterCommand {
                 put_u8(out, if matches!(self, Self::Plan { .. }) { TAG_PLAN } else { TAG_SET_PREFERRED_LEADER });
                 put_varint(out, shard.0);
                 put_varint(out, epoch.0);
-                put_varint(out, nodes.len() as u64);
-                nodes.iter().for_each(|node| put_varint(out, node.0));
+                put_list(out, nodes, |out, node| put_varint(out, node.0));
             }
             Self::ReportReplicas { shard, index, plan, voters, others } => {
                 put_u8(out, TAG_REPORT_REPLICAS);
@@ -405,8 +403,7 @@ impl ClusterCommand {
             Self::ReplicasDeleted { node, replicas } => {
                 put_u8(out, TAG_REPLICAS_DELETED);
                 put_varint(out, node.0);
-                put_varint(out, replicas.len() as u64);
-                replicas.iter().for_each(|replica| put_varint(out, replica.0));
+                put_list(out, replicas, |out, replica| put_varint(out, replica.0));
             }
         }
     }

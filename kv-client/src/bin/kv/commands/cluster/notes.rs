@@ -100,8 +100,8 @@ fn upgrade_note(layout: &Layout) -> Option<String> {
         return None;
     }
 
+    let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
     if layout.level >= Level::MEMBERS.0 {
-        let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
         let silent =
             nodes_with_verb(silent, "does not", "do not").map_or_else(String::new, |silent| format!(" ({silent})"));
         return Some(format!(
@@ -111,14 +111,9 @@ fn upgrade_note(layout: &Layout) -> Option<String> {
         ));
     }
 
-    let nodes =
-        |is_too_old| layout.nodes.iter().filter(move |node| node.is_too_old == is_too_old).map(|node| node.node);
-    let old = nodes_with_verb(nodes(Some(true)), "is upgraded", "are upgraded");
-    let silent = nodes_with_verb(nodes(None), "answers or is removed", "answer or are removed");
-    let missing: Vec<_> = old.into_iter().chain(silent).collect();
-    Some(match missing.is_empty() {
-        true => "members can change once the nodes have agreed on their version, within about a minute".to_owned(),
-        false => format!("members can't change until {}", missing.join(", and ")),
+    Some(match nodes_with_verb(silent, "answers or is removed", "answer or are removed") {
+        None => "members can change once the nodes have agreed on their version, within about a minute".to_owned(),
+        Some(silent) => format!("members can't change until {silent}"),
     })
 }
 
