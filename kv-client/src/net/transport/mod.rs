@@ -32,7 +32,7 @@ use tonic::{
 };
 use tower::{ServiceExt, service_fn};
 
-use self::observed::Observed;
+use self::observed::observed;
 pub use self::{explain::explain, observed::OnData, resolver::resolve};
 
 /// Opens gRPC connections to nodes.
@@ -174,7 +174,7 @@ pub(crate) async fn connect_plain_observed(
                 return Err(io::Error::other("the connection was closed"));
             }
             let socket = open_tcp(&endpoint).await.map_err(|reason| io::Error::other(reason.to_string()))?;
-            io::Result::Ok(TokioIo::new(Observed { socket, on_data }))
+            io::Result::Ok(TokioIo::new(observed(socket, on_data)))
         }
     });
     endpoint.connect_with_connector(connector).await.map_err(|error| unreachable(&error))
@@ -208,7 +208,7 @@ pub(crate) async fn connect_tls_observed(
 
     // The handshake is already complete, so the connector returns that one stream, and fails if tonic tries to
     // reconnect.
-    let mut stream = Some(TokioIo::new(Observed { socket, on_data }));
+    let mut stream = Some(TokioIo::new(observed(socket, on_data)));
     let once = service_fn(move |_: Uri| {
         std::future::ready(stream.take().ok_or_else(|| io::Error::other("the connection was closed")))
     });
