@@ -29,12 +29,16 @@ pub(crate) fn open(path: &Path) -> Result<(File, String), Exit> {
     }
 }
 
-/// Asks a yes/no question on the terminal. Returns `true` only if the user answers "y" or "yes".
-pub(crate) fn prompt_yes_no(question: &str) -> bool {
+/// Asks a yes/no question on the terminal.
+///
+/// # Errors
+/// Fails with the message `if_declined` unless the user answers "y" or "yes".
+pub(crate) fn confirm(question: &str, if_declined: &str) -> Result<(), Exit> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
     let read = io::stderr().flush().and_then(|()| io::stdin().read_line(&mut answer));
-    read.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+    let is_confirmed = read.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+    if is_confirmed { Ok(()) } else { Err(Exit::Failure(if_declined.to_owned())) }
 }
 
 /// Returns the value to write, taken from a command-line argument, from standard input if the argument is `-`, or from

@@ -116,6 +116,22 @@ impl Output {
     pub(crate) fn line(&self, line: impl std::fmt::Display) -> Result<(), Exit> {
         self.bytes(format!("{line}\n").as_bytes())
     }
+
+    /// Prints the result of a successful command: `OK` and `summary` as a table, `object` as JSON, or the number `raw`.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`Output::bytes`].
+    pub(crate) fn success(&self, summary: &str, object: &Value, raw: u64) -> Result<(), Exit> {
+        match self.format {
+            Format::Table => self.line(format!("OK  {summary}")),
+            Format::Raw => self.line(raw),
+            Format::Json => {
+                let mut line = Vec::new();
+                json_line(&mut line, object);
+                self.bytes(&line)
+            }
+        }
+    }
 }
 
 /// Writes a line to standard error. Unlike `eprintln!`, does not panic if the write fails, for example on a full disk.

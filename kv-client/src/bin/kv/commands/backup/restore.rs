@@ -315,5 +315,5 @@ fn confirm(backup: &Backup) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
         return Err(Exit::Usage(format!("nothing was written; confirm the above with --yes, and --at {}", backup.id)));
     }
-    if input::prompt_yes_no("Restore?") { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
+    input::confirm("Restore?", "nothing was written")
 }

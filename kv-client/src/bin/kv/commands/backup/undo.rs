@@ -342,6 +342,5 @@ fn confirm(keys: u64, window: &Window) -> Result<(), Exit> {
             window_flags(window)
         )));
     }
-    let question = format!("Undo {}?", counted(keys));
-    if input::prompt_yes_no(&question) { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
+    input::confirm(&format!("Undo {}?", counted(keys)), "nothing was written")
 }

@@ -254,10 +254,7 @@ fn confirm_fewer_replicas(forecast: &Forecast) -> Result<(), Exit> {
     let them = if forecast.removed.len() == 1 { "it" } else { "them" };
     let silent = nodes_with_verb(forecast.silent.iter().copied(), "is", "are");
     let although = silent.map_or_else(|| " anyway".to_owned(), |silent| format!(" although {silent} down"));
-    match input::prompt_yes_no(&format!("Remove {them}{although}?")) {
-        true => Ok(()),
-        false => Err(Exit::Failure("nothing was changed".to_owned())),
-    }
+    input::confirm(&format!("Remove {them}{although}?"), "nothing was changed")
 }
 
 fn as_table(layout: &Layout, by_member: bool) -> String {

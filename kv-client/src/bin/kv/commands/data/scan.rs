@@ -174,9 +174,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
             [] => "every key of the cluster".to_owned(),
             _ => format!("every key that begins with \"{}\"", shown(prefix)),
         };
-        if !input::prompt_yes_no(&format!("Delete {which} ({})?", counted(total))) {
-            return Err(Exit::Failure("nothing was deleted".to_owned()));
-        }
+        input::confirm(&format!("Delete {which} ({})?", counted(total)), "nothing was deleted")?;
     }
 
     let bar = progress::bar("deleting", total);
@@ -193,9 +191,5 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
 
     let deleted = bar.position();
     bar.finish_and_clear();
-    match output.format {
-        Format::Json => output.line(json!({ "deleted": deleted })),
-        Format::Raw => output.line(deleted),
-        Format::Table => output.line(format!("OK  {} deleted", counted(deleted))),
-    }
+    output.success(&format!("{} deleted", counted(deleted)), &json!({ "deleted": deleted }), deleted)
 }

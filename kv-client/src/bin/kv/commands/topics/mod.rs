@@ -51,18 +51,10 @@ fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
             "nothing was changed: there is no terminal to prompt on. Confirm with --yes".to_owned(),
         ));
     }
-    if yes || input::prompt_yes_no(&shown(question.as_bytes())) {
-        Ok(())
-    } else {
-        Err(Exit::Failure("nothing was changed".to_owned()))
-    }
+    if yes { Ok(()) } else { input::confirm(&shown(question.as_bytes()), "nothing was changed") }
 }
 
 /// Prints how many items a command affected, for example "3 messages purged".
 fn report(number: u64, thing: &str, done: &str, output: &Output) -> Result<(), Exit> {
-    match output.format {
-        Format::Json => output.line(json!({ done: number })),
-        Format::Raw => output.line(number),
-        Format::Table => output.line(format!("OK  {} {done}", count(number, thing))),
-    }
+    output.success(&format!("{} {done}", count(number, thing)), &json!({ done: number }), number)
 }

@@ -13,7 +13,7 @@ use futures_util::StreamExt;
 use kv_client::{
     Error, ErrorKind, Outcome, Revision,
     admin::format::size,
-    blobs::{Blob, Bucket, Download, GRACE_DEFAULT},
+    blobs::{Blob, Bucket, Collected, Download, GRACE_DEFAULT},
 };
 use kv_core::codec::hex;
 use serde_json::{Value, json};
@@ -163,7 +163,7 @@ pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) 
             }
             let existed = delete.await.map_err(not_written)?;
             let sentence = if existed { "deleted" } else { "the blob was absent" };
-            report(output, sentence, &json!({ "deleted": existed }), existed.into())
+            output.success(sentence, &json!({ "deleted": existed }), existed.into())
         }
         BlobCommand::Gc { bucket, deep, grace } => {
             collect(open(bucket.trim_end_matches('/'), grace).await?, deep, output).await
@@ -191,7 +191,7 @@ async fn put(
     if name != target.name {
         sentence += &format!(" as {}/{}", target.bucket, shown(name.as_bytes()));
     }
-    report(output, &sentence, &as_json(&blob), blob.revision.0)
+    output.success(&sentence, &as_json(&blob), blob.revision.0)
 }
 
 /// Determines the name of the blob to write. As with `cp`, a target that ends with a slash is treated as a directory,
@@ -272,24 +272,10 @@ async fn collect(bucket: Bucket, is_deep: bool, output: &Output) -> Result<(), E
     let bar = progress::bar("deleting pieces", None);
     let collect = bucket.collect_garbage().on_progress(move |pieces| bar.set_position(pieces));
     let collect = if is_deep { collect.deep() } else { collect };
-    let done = collect.await.map_err(|error| Exit::stopped(error, "It is safe to run the command again."))?;
-    let pieces = done.pieces;
-    let uploads = done.uploads;
-    let waiting = done.waiting;
+    let Collected { pieces, uploads, waiting, .. } =
+        collect.await.map_err(|error| Exit::stopped(error, "It is safe to run the command again."))?;
     let sentence = format!("pieces deleted: {pieces}; uploads removed: {uploads}; not due yet: {waiting}");
-    report(output, &sentence, &json!({ "pieces": pieces, "uploads": uploads, "waiting": waiting }), pieces)
-}
-
-fn report(output: &Output, sentence: &str, object: &Value, raw: u64) -> Result<(), Exit> {
-    match output.format {
-        Format::Table => output.line(format!("OK  {sentence}")),
-        Format::Raw => output.line(raw),
-        Format::Json => {
-            let mut line = Vec::new();
-            json_line(&mut line, object);
-            output.bytes(&line)
-        }
-    }
+    output.success(&sentence, &json!({ "pieces": pieces, "uploads": uploads, "waiting": waiting }), pieces)
 }
 
 fn not_written(error: Error) -> Exit {

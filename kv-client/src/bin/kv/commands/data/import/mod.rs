@@ -48,7 +48,7 @@ use self::{
 };
 use crate::{
     input,
-    output::{Format, Output, exit::Exit, progress},
+    output::{Output, exit::Exit, progress},
     signals,
 };
 
@@ -240,12 +240,11 @@ fn print_result(Imported { written, mut left_out }: Imported, report: Report, ou
         let message = format!("{}\n    Everything else was written: {}.", left_out.join("\nkv: "), counted(written));
         return Err(Exit::Status(EXIT_SKIPPED, Some(message)));
     }
-    match output.format {
-        Format::Json if report.leased > 0 => output.line(json!({ "imported": written, "leased": report.leased })),
-        Format::Json => output.line(json!({ "imported": written })),
-        Format::Raw => output.line(written),
-        Format::Table => output.line(format!("OK  {} written", counted(written))),
+    let mut object = json!({ "imported": written });
+    if report.leased > 0 {
+        object["leased"] = json!(report.leased);
     }
+    output.success(&format!("{} written", counted(written)), &object, written)
 }
 
 /// Writes entries until the input ends, an error occurs or the import is interrupted. Always waits for the writes in
