@@ -33,6 +33,10 @@ use crate::{
 
 /// Maximum number of blob manifests that an import commits concurrently.
 const CONCURRENT_COMMITS_MAX: usize = 16;
+/// The reason that is reported for skipping an incomplete blob.
+pub(crate) const MISSING_PIECES: &str = "pieces of it are missing";
+/// The reason that is reported for skipping a blob that another client wrote or deleted during the import.
+const CHANGED: &str = "a client changed it in the meantime";
 
 /// The kind of record that a key in a blob bucket holds.
 pub(crate) enum BlobKey {
@@ -64,25 +68,19 @@ impl BlobKey {
 }
 
 impl Blob {
-    pub(crate) fn upload(&self) -> UploadId {
-        self.upload
-    }
-
     pub(crate) fn pieces(&self) -> u64 {
         self.size.div_ceil(PIECE_BYTES as u64)
     }
 }
 
-/// The result of importing one blob.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BlobImportOutcome {
-    /// The blob now exists in the cluster.
+/// The result of committing one imported blob.
+enum CommitOutcome {
+    /// The blob's manifest counts as a written key.
     Written,
-    /// The cluster already has a different blob with this name, and the import was not allowed to overwrite it.
+    /// The cluster already has a blob with this name, and the import is not allowed to overwrite it.
     KeptExisting,
-    MissingPieces,
-    /// Another client wrote or deleted the blob during the import.
-    Changed,
+    /// The blob with this name was skipped, for a reason that the user must be told.
+    LeftOut(String, &'static str),
 }
 
 /// Imports the blobs of one bucket.
@@ -136,8 +134,9 @@ impl BucketImport {
     }
 
     /// Finishes the bucket's import by writing the deferred metadata: first the blob manifests, then the records that
-    /// track unfinished or garbage uploads. Returns the number of keys written, and the blobs that had to be skipped.
-    pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobImportOutcome)>)> {
+    /// track unfinished or garbage uploads. Returns the number of keys written, and the name of each skipped blob
+    /// with the reason.
+    pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, &'static str)>)> {
         let DeferredKeys { manifests, registrations_and_timers } = std::mem::take(&mut *lock(&self.deferred));
         let uploads: BTreeSet<_> = manifests.values().map(|blob| blob.upload).collect();
         let mut written = 0;
@@ -145,10 +144,11 @@ impl BucketImport {
 
         let commits = stream::iter(manifests.into_values()).map(|blob| self.commit(blob));
         let mut commits = commits.buffered(CONCURRENT_COMMITS_MAX);
-        while let Some((name, end, has_written)) = commits.try_next().await? {
-            written += u64::from(has_written);
-            if matches!(end, BlobImportOutcome::MissingPieces | BlobImportOutcome::Changed) {
-                left_out.push((name, end));
+        while let Some(outcome) = commits.try_next().await? {
+            match outcome {
+                CommitOutcome::Written => written += 1,
+                CommitOutcome::KeptExisting => {}
+                CommitOutcome::LeftOut(name, reason) => left_out.push((name, reason)),
             }
         }
 
@@ -161,20 +161,19 @@ impl BucketImport {
         Ok((written, left_out))
     }
 
-    /// Makes an imported blob visible by committing its manifest, provided that all of its data is present. Returns the
-    /// blob's name, the outcome, and whether the manifest counts as a written key in the import's statistics.
-    async fn commit(&self, blob: Blob) -> Result<(String, BlobImportOutcome, bool)> {
+    /// Makes an imported blob visible by committing its manifest, provided that all of its data is present.
+    async fn commit(&self, blob: Blob) -> Result<CommitOutcome> {
         let present = self.bucket.head(&blob.name).await?;
         let is_same = present.as_ref().is_some_and(|present| present.upload == blob.upload);
         if present.is_some() && !is_same && !self.overwrites {
-            return Ok((blob.name, BlobImportOutcome::KeptExisting, false));
+            return Ok(CommitOutcome::KeptExisting);
         }
         if !self.has_all_pieces(&blob).await? {
-            return Ok((blob.name, BlobImportOutcome::MissingPieces, false));
+            return Ok(CommitOutcome::LeftOut(blob.name, MISSING_PIECES));
         }
         // Replacing a blob with itself would register its pieces as garbage.
         if is_same {
-            return Ok((blob.name, BlobImportOutcome::Written, self.overwrites));
+            return Ok(if self.overwrites { CommitOutcome::Written } else { CommitOutcome::KeptExisting });
         }
 
         // A collector registers an upload before deleting any piece, so require that there is no registration.
@@ -183,8 +182,8 @@ impl BucketImport {
             .require_absent(self.bucket.registration_key(blob.upload));
         let unchanged = present.map_or(Revision(0), |present| present.revision);
         match self.bucket.replace(&blob.name, Some(unchanged), change).await {
-            Err(error) if is_conflict(&error) => Ok((blob.name, BlobImportOutcome::Changed, false)),
-            replaced => replaced.map(|_| (blob.name, BlobImportOutcome::Written, true)),
+            Err(error) if is_conflict(&error) => Ok(CommitOutcome::LeftOut(blob.name, CHANGED)),
+            replaced => replaced.map(|_| CommitOutcome::Written),
         }
     }
 

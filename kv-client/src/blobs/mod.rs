@@ -116,7 +116,7 @@ pub struct Blob {
     pub modified: SystemTime,
     /// The revision at which the blob was committed, for use in conditional writes and deletes.
     pub revision: Revision,
-    upload: UploadId,
+    pub(crate) upload: UploadId,
 }
 
 impl Bucket {

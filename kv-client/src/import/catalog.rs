@@ -6,13 +6,16 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_core::topic::{Name, TOPICS};
 
-use super::{MISSING_PIECES, blob_left_out, topic_exists, topic_incomplete};
+use super::{blob_left_out, topic_exists, topic_incomplete};
 use crate::{
     api::{
         client::Client,
         topics::import::{TopicImport, TopicKey, TopicParts},
     },
-    blobs::{BLOBS, Blob, UploadId, import::BlobKey},
+    blobs::{
+        BLOBS, Blob, UploadId,
+        import::{BlobKey, MISSING_PIECES},
+    },
     model::error::Result,
 };
 
@@ -83,7 +86,7 @@ impl Catalog {
         let bucket = self.buckets.entry(name.to_owned()).or_default();
         match role {
             BlobKey::Manifest(blob) => {
-                bucket.uploads.entry(blob.upload()).or_default().is_referenced = true;
+                bucket.uploads.entry(blob.upload).or_default().is_referenced = true;
                 bucket.selected.extend(is_selected.then_some(blob));
             }
             BlobKey::Registration(upload) => bucket.uploads.entry(upload).or_default().is_referenced = true,
@@ -117,10 +120,10 @@ impl Catalog {
         for (bucket, keys) in self.buckets {
             chosen.left_out.extend(keys.pieces_left_out(&bucket));
             for blob in keys.selected {
-                if keys.uploads[&blob.upload()].pieces < blob.pieces() {
+                if keys.uploads[&blob.upload].pieces < blob.pieces() {
                     chosen.left_out.push(blob_left_out(&bucket, &blob.name, MISSING_PIECES));
                 } else {
-                    chosen.blobs.insert((bucket.clone(), blob.upload()), blob);
+                    chosen.blobs.insert((bucket.clone(), blob.upload), blob);
                 }
             }
         }
@@ -165,14 +168,14 @@ impl Chosen {
             match present {
                 None => self.missing_keys += 1 + blob.pieces(),
                 // The cluster has the same blob. Write its pieces anyway, since the cluster may have lost some.
-                Some(present) if present.upload() == blob.upload() => {}
+                Some(present) if present.upload == blob.upload => {}
                 Some(_) if only_missing => {
                     self.present_keys += 1 + blob.pieces();
                     continue;
                 }
                 Some(_) => _ = self.overwritten.insert(format!("{BLOBS}{bucket}/o/{}", blob.name).into()),
             }
-            self.blobs.insert((bucket, blob.upload()), blob);
+            self.blobs.insert((bucket, blob.upload), blob);
         }
         Ok(())
     }
@@ -195,7 +198,7 @@ impl Chosen {
         }
         let (bucket, role) = BlobKey::of(key, value)?;
         let upload = match role {
-            BlobKey::Manifest(blob) => blob.upload(),
+            BlobKey::Manifest(blob) => blob.upload,
             BlobKey::Piece(upload, _) => upload,
             // Registrations and timers track the source's garbage, which no blob needs.
             BlobKey::Registration(_) | BlobKey::Timer(_) => return Some(false),

@@ -28,7 +28,7 @@ use crate::{
     },
     blobs::{
         BLOBS,
-        import::{BlobImportOutcome, BlobKey, BucketImport},
+        import::{BlobKey, BucketImport},
     },
     model::{
         error::{self, Error, ErrorKind, Result},
@@ -183,14 +183,7 @@ impl Import {
         for (bucket, blobs) in buckets {
             let (written, left_out) = blobs.finish().await?;
             imported.written += written;
-            for (name, end) in left_out {
-                let why = if end == BlobImportOutcome::Changed {
-                    "a client changed it in the meantime"
-                } else {
-                    MISSING_PIECES
-                };
-                imported.left_out.push(blob_left_out(&bucket, &name, why));
-            }
+            imported.left_out.extend(left_out.iter().map(|(name, reason)| blob_left_out(&bucket, name, reason)));
         }
         Ok(imported)
     }
@@ -205,8 +198,6 @@ impl Import {
         Arc::clone(lock(&self.buckets).entry(name.to_owned()).or_insert_with(begin))
     }
 }
-
-const MISSING_PIECES: &str = "pieces of it are missing";
 
 fn topic_exists(name: &Name) -> String {
     format!("the topic {name} is left out, since the cluster has it; to replace it, run `kv topic delete {name}` first")
