@@ -229,7 +229,7 @@ impl Store {
         if pruned.freed_bytes == 0 {
             return Err(error);
         }
-        self.tracker.warn(format!("{} was full, so it was pruned before the backup", self.url()));
+        self.tracker.warn(format!("{} was full, so it was pruned before the backup", self.url));
         // The lock was released in between, so the files from the first attempt must be checked against a full listing.
         run.search = Search::WholeStore;
         let taken = run.under_lock().await?;
@@ -265,7 +265,7 @@ impl BackupRun<'_> {
     /// Checks and prepares the store, and finds reusable files, before the backup puts any load on the cluster.
     async fn prepare(&self, predecessor: Option<&Backup>) -> Result<()> {
         if let Some(last) = predecessor.filter(|last| last.is_encrypted && self.options.recipients.is_empty()) {
-            let what = format!("the last backup in {} is encrypted to {}", self.store.url(), last.recipients());
+            let what = format!("the last backup in {} is encrypted to {}", self.store.url, last.recipients());
             if self.options.stays_encrypted {
                 let advice = "name the key with --encrypt-to, or add --no-encryption";
                 return Err(Error::Invalid(format!("{what}; {advice}")));

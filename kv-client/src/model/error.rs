@@ -78,16 +78,6 @@ pub enum Outcome {
     Unknown,
 }
 
-impl Outcome {
-    /// Returns the suffix that is appended to the message of an error with this outcome.
-    fn remark(self) -> &'static str {
-        match self {
-            Self::NotApplied => "",
-            Self::Unknown => " (it is not known whether the operation took effect)",
-        }
-    }
-}
-
 /// The error returned by a failed client call.
 ///
 /// If the call failed because of another error, such as an I/O error while reading a blob or a `serde_json` error while
@@ -117,7 +107,10 @@ enum Origin {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.message, self.outcome.remark())
+        match self.outcome {
+            Outcome::NotApplied => f.write_str(&self.message),
+            Outcome::Unknown => write!(f, "{} (it is not known whether the operation took effect)", self.message),
+        }
     }
 }
 

@@ -76,7 +76,7 @@ impl fmt::Debug for MemoryKv {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     store: Store,
     faults: VecDeque<Fault>,
@@ -89,12 +89,6 @@ struct State {
 struct Interruption {
     operations_left: usize,
     action: Box<dyn FnOnce() + Send>,
-}
-
-impl fmt::Debug for Interruption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Interruption").field("operations_left", &self.operations_left).finish_non_exhaustive()
-    }
 }
 
 impl MemoryKv {

@@ -349,8 +349,7 @@ impl Store {
     }
 
     fn entry(&self, key: &Key) -> Option<Entry> {
-        self.stored_entry(key)
-            .map(|held| Entry { value: held.entry.value.as_bytes().clone(), revision: held.entry.revision })
+        self.stored(key).map(Entry::of)
     }
 
     fn found(&self, held: &StoredEntry, keys_only: bool) -> Found {

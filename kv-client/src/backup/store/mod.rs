@@ -105,7 +105,8 @@ impl Default for StoreOptions {
 #[derive(Clone)]
 pub struct Store {
     backend: Arc<StoreBackend>,
-    url: Arc<str>,
+    /// The store's URL, for use in messages.
+    pub(super) url: Arc<str>,
     timeout: Duration,
     identities: Identities,
     pub(super) jobs: usize,
@@ -190,11 +191,6 @@ impl Store {
             }
         };
         Ok(Self { backend: Arc::new(place), url: url.into(), timeout, identities, jobs: jobs.get(), tracker })
-    }
-
-    /// Returns the store's URL, for use in messages.
-    pub(super) fn url(&self) -> &str {
-        &self.url
     }
 }
 

@@ -203,16 +203,9 @@ impl Link {
         dialer: Arc<dyn Dial>,
         host: Arc<dyn Host>,
     ) -> Self {
-        let shared = Arc::new(Shared::new(address.clone(), runtime.runtime_flavor()));
-        let task = task::Task {
-            node,
-            address,
-            connect_timeout,
-            dialer,
-            connection: connection.clone(),
-            shared: shared.clone(),
-            host,
-        };
+        let shared = Arc::new(Shared::new(address, runtime.runtime_flavor()));
+        let task =
+            task::Task { node, connect_timeout, dialer, connection: connection.clone(), shared: shared.clone(), host };
         let task = runtime.spawn(task.run()).abort_handle();
         let timer = runtime.spawn(shared.clone().run_timeouts()).abort_handle();
         Self { connection, shared, runtime: runtime.id(), task, timer }

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Mutex, MutexGuard,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -48,7 +48,7 @@ impl Streams {
     /// Records that a stream was opened. Returns whether the client has now reconnected after a period with no open
     /// stream.
     pub(crate) fn opened(&self, stream: StreamOrdinal) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.open.insert(stream);
         std::mem::take(&mut state.has_gap)
     }
@@ -60,7 +60,7 @@ impl Streams {
     /// had no working stream. This happens if the closed stream's failure was only detected after a replacement stream
     /// had been opened.
     pub(crate) fn ended(&self, stream: StreamOrdinal, alive_at: StreamOrdinal) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.open.remove(&stream);
         state.has_gap = state.open.is_empty();
         // If even the oldest open stream started after this stream's last message, a restore may have happened in
@@ -71,15 +71,11 @@ impl Streams {
     /// Marks all streams as closed. Used when the streams' tasks may never run again, and so can't report their own
     /// closure.
     pub(crate) fn abandon(&self) {
-        *self.lock() = State { open: BTreeSet::new(), has_gap: true };
+        *lock(&self.0) = State { open: BTreeSet::new(), has_gap: true };
     }
 
     pub(crate) fn is_any_open(&self) -> bool {
-        !self.lock().open.is_empty()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        !lock(&self.0).open.is_empty()
     }
 }
 

@@ -26,7 +26,6 @@ pub(crate) type Connection = Arc<Mutex<Weak<Channel>>>;
 /// The state of a link's background task.
 pub(super) struct Task {
     pub(super) node: NodeId,
-    pub(super) address: String,
     pub(super) connect_timeout: Duration,
     pub(super) dialer: Arc<dyn Dial>,
     pub(super) connection: Option<Connection>,
@@ -63,28 +62,30 @@ impl Task {
     /// backoff, because this task only connects when operations are queued, and the router sends none to a node that
     /// just failed.
     pub(super) async fn run(self) {
+        let address = &self.shared.address;
         for stream in 1..u64::MAX {
             self.shared.wait_for_demand().await;
             let reason = match timeout(self.connect_timeout, self.open(stream)).await {
                 Ok(Ok(open)) => {
-                    tracing::debug!(node = %self.node, address = self.address, "connected to a node");
+                    tracing::debug!(node = %self.node, address, "connected to a node");
                     self.read(open).await
                 }
                 Ok(Err(reason)) => reason,
-                Err(_) => explain_timeout(&self.address, self.connect_timeout).await,
+                Err(_) => explain_timeout(address, self.connect_timeout).await,
             };
-            tracing::debug!(node = %self.node, address = self.address, reason, "a connection failed or closed");
-            self.shared.fail_broken(&format!("{}: {reason}", self.address));
+            tracing::debug!(node = %self.node, address, reason, "a connection failed or closed");
+            self.shared.fail_broken(&format!("{address}: {reason}"));
         }
     }
 
     /// Returns the shared connection if another link already opened it, and otherwise opens a new one.
     async fn connect(&self) -> Result<Arc<Channel>, String> {
+        let address = &self.shared.address;
         let Some(connection) = &self.connection else {
             // On a dedicated connection, all incoming data belongs to this link.
             let shared = Arc::clone(&self.shared);
             let on_data = Arc::new(move || shared.record_partial_message());
-            let dialing = self.dialer.dial_observed(self.node, &self.address, on_data);
+            let dialing = self.dialer.dial_observed(self.node, address, on_data);
             return dialing.await.map(Arc::new).map_err(|reason| reason.to_string());
         };
 
@@ -93,7 +94,7 @@ impl Task {
             return Ok(channel);
         }
 
-        let channel = Arc::new(self.dialer.dial(self.node, &self.address).await.map_err(|reason| reason.to_string())?);
+        let channel = Arc::new(self.dialer.dial(self.node, address).await.map_err(|reason| reason.to_string())?);
         *connection = Arc::downgrade(&channel);
         Ok(channel)
     }
