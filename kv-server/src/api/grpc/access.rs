@@ -14,7 +14,10 @@ use kv_proto::{
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use super::kv::{timeout_of, with_metrics};
+use super::{
+    Answer,
+    kv::{timeout_of, with_metrics},
+};
 use crate::{
     access::{Caller, token},
     admin::{membership, user_store},
@@ -37,7 +40,7 @@ impl AccessService {
     pub(super) async fn change_user(
         self: Arc<Self>,
         request: Request<v1::ChangeUserRequest>,
-    ) -> Result<Response<v1::ChangeUserResponse>, Status> {
+    ) -> Answer<v1::ChangeUserResponse> {
         let caller = Caller::of(request.extensions());
         let deadline = deadline_of(&request);
         with_metrics(&self.shared, async {
@@ -50,7 +53,7 @@ impl AccessService {
     pub(super) async fn list_users(
         self: Arc<Self>,
         request: Request<v1::ListUsersRequest>,
-    ) -> Result<Response<v1::ListUsersResponse>, Status> {
+    ) -> Answer<v1::ListUsersResponse> {
         let caller = Caller::of(request.extensions());
         let deadline = deadline_of(&request);
         with_metrics(&self.shared, async {
@@ -65,7 +68,7 @@ impl AccessService {
     pub(super) async fn list_acts(
         self: Arc<Self>,
         request: Request<v1::ListActsRequest>,
-    ) -> Result<Response<v1::ListActsResponse>, Status> {
+    ) -> Answer<v1::ListActsResponse> {
         let caller = Caller::of(request.extensions());
         with_metrics(&self.shared, async {
             Ok(v1::ListActsResponse { acts: user_store::read(&self.shared, &caller, true).await?.acts })
@@ -76,10 +79,7 @@ impl AccessService {
 
 /// Handlers for the `PeerAccess` gRPC service.
 impl AccessService {
-    pub(super) async fn apply(
-        self: Arc<Self>,
-        request: Request<v1::LedgerRequest>,
-    ) -> Result<Response<v1::LedgerResponse>, Status> {
+    pub(super) async fn apply(self: Arc<Self>, request: Request<v1::LedgerRequest>) -> Answer<v1::LedgerResponse> {
         let v1::LedgerRequest { command, wants_acts } = request.into_inner();
         let applied = match UserStoreCommand::decode(&mut Reader::new(command)) {
             Ok(command) => membership::apply_to_user_store(&self.shared, command, wants_acts, true).await,
@@ -88,10 +88,7 @@ impl AccessService {
         applied.map(Response::new).map_err(|error| error_to_status(&error))
     }
 
-    pub(super) async fn confirm(
-        self: Arc<Self>,
-        request: Request<v1::ConfirmRequest>,
-    ) -> Result<Response<v1::ConfirmResponse>, Status> {
+    pub(super) async fn confirm(self: Arc<Self>, request: Request<v1::ConfirmRequest>) -> Answer<v1::ConfirmResponse> {
         let v1::ConfirmRequest { node, version } = request.into_inner();
         user_store::check_tls(&self.shared).map_err(|error| error_to_status(&error))?;
         if node != self.shared.identity.node().0

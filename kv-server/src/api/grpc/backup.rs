@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use kv_core::{
     backup::{BackupAnswer, BackupNotes, BackupRequest, CutId, NotesUpdate, Restore},
     error::Error,
-    io::{Answer, Operation, Request as CoreRequest},
+    io::{Answer as CoreAnswer, Operation, Request as CoreRequest},
     types::{META_SHARD, RequestId, Revision, ShardId, UserId},
 };
 use kv_proto::{
@@ -17,9 +17,9 @@ use kv_proto::{
     limits::{BACKUP_READS_MAX, DEADLINE_DEFAULT},
     v1::{self, BackupStepKind},
 };
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-use super::kv::with_metrics;
+use super::{Answer, kv::with_metrics};
 use crate::{
     access::{Admission, Caller},
     admin::user_store,
@@ -38,7 +38,7 @@ impl BackupService {
     pub(super) async fn run_steps(
         self: Arc<Self>,
         request: Request<v1::RunStepsRequest>,
-    ) -> Result<Response<v1::RunStepsResponse>, Status> {
+    ) -> Answer<v1::RunStepsResponse> {
         let caller = Caller::of(request.extensions());
         let v1::RunStepsRequest { cut, steps } = request.into_inner();
         let count = |kind| steps.iter().filter(|step| step.kind() == kind).count();
@@ -65,7 +65,7 @@ impl BackupService {
     pub(super) async fn note_backup(
         self: Arc<Self>,
         request: Request<v1::NoteBackupRequest>,
-    ) -> Result<Response<v1::NoteResponse>, Status> {
+    ) -> Answer<v1::NoteResponse> {
         let backup_seconds = clock::seconds().saturating_sub(request.get_ref().age_seconds);
         let notes = BackupNotes { backup_seconds, ..BackupNotes::default() };
         with_metrics(&self.shared, self.record_note(META_SHARD, NotesUpdate { notes, ..NotesUpdate::default() })).await
@@ -74,7 +74,7 @@ impl BackupService {
     pub(super) async fn note_restore(
         self: Arc<Self>,
         request: Request<v1::NoteRestoreRequest>,
-    ) -> Result<Response<v1::NoteResponse>, Status> {
+    ) -> Answer<v1::NoteResponse> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let shard = ShardId(request.shard);
@@ -104,7 +104,7 @@ impl BackupService {
     pub(super) async fn put_restored(
         self: Arc<Self>,
         request: Request<v1::PutRestoredRequest>,
-    ) -> Result<Response<v1::PutRestoredResponse>, Status> {
+    ) -> Answer<v1::PutRestoredResponse> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         with_metrics(&self.shared, async {
@@ -129,12 +129,12 @@ impl BackupService {
 
     async fn ask(&self, shard: ShardId, request: BackupRequest) -> Result<BackupAnswer, Error> {
         match self.call(shard, Operation::Backup(Box::new(request))).await? {
-            Answer::Backup(answer) => Ok(*answer),
+            CoreAnswer::Backup(answer) => Ok(*answer),
             _ => Err(unexpected_answer()),
         }
     }
 
-    async fn call(&self, shard: ShardId, operation: Operation) -> Result<Answer, Error> {
+    async fn call(&self, shard: ShardId, operation: Operation) -> Result<CoreAnswer, Error> {
         let deadline = clock::now().plus_micros(DEADLINE_DEFAULT.as_micros() as u64);
         self.shared.inbox.call(CoreRequest { id: RequestId(0), shard, epoch: None, deadline, operation }).await
     }

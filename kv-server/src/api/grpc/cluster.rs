@@ -18,7 +18,7 @@ use kv_proto::v1;
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
-use super::kv::timeout_of;
+use super::{Answer, kv::timeout_of};
 use crate::{
     access::Caller,
     admin::{
@@ -44,7 +44,7 @@ impl ClusterService {
     pub(super) async fn topology(
         self: Arc<Self>,
         request: Request<v1::TopologyRequest>,
-    ) -> Result<Response<v1::TopologyResponse>, Status> {
+    ) -> Answer<v1::TopologyResponse> {
         let map = self.shared.view.known_map().map_err(|error| error_to_status(&error))?;
         Ok(Response::new(topology(&self.shared, &map, MapVersion(request.get_ref().changes_since))))
     }
@@ -52,7 +52,7 @@ impl ClusterService {
     pub(super) async fn watch_topology(
         self: Arc<Self>,
         request: Request<v1::WatchTopologyRequest>,
-    ) -> Result<Response<BoxStream<'static, Result<v1::TopologyResponse, Status>>>, Status> {
+    ) -> Answer<BoxStream<'static, Result<v1::TopologyResponse, Status>>> {
         let have = request.get_ref().map_version;
         let shared = Arc::clone(&self.shared);
         let closing = shared.lifecycle.closing.clone().cancelled_owned();
@@ -73,10 +73,7 @@ impl ClusterService {
         Ok(Response::new(Box::pin(stream::select(maps, revoked).take_until(closing))))
     }
 
-    pub(super) async fn status(
-        self: Arc<Self>,
-        request: Request<v1::StatusRequest>,
-    ) -> Result<Response<v1::StatusResponse>, Status> {
+    pub(super) async fn status(self: Arc<Self>, request: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
         let mut status = status::node_status(&self.shared).await.map_err(|error| error_to_status(&error))?;
         if let Some(vitals) = &mut status.vitals {
             let caller = Caller::of(request.extensions());
@@ -88,7 +85,7 @@ impl ClusterService {
     pub(super) async fn transfer_leader(
         self: Arc<Self>,
         request: Request<v1::TransferLeaderRequest>,
-    ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
+    ) -> Answer<v1::TransferLeaderResponse> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let asked = CoreRequest {
@@ -107,7 +104,7 @@ impl ClusterService {
     pub(super) async fn change_node(
         self: Arc<Self>,
         request: Request<v1::ChangeNodeRequest>,
-    ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
+    ) -> Answer<v1::ChangeNodeResponse> {
         let change = *request.get_ref();
         let member_state = change.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
         let what = format!("make node {} {member_state}", change.node);
@@ -118,7 +115,7 @@ impl ClusterService {
     pub(super) async fn plan_replicas(
         self: Arc<Self>,
         request: Request<v1::PlanReplicasRequest>,
-    ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
+    ) -> Answer<v1::PlanReplicasResponse> {
         let plan = request.get_ref();
         let is_forwarded = plan.forwarded;
         let what = format!("place shard {} on nodes {:?}", plan.shard, plan.nodes);
@@ -130,16 +127,13 @@ impl ClusterService {
     pub(super) async fn accept_plan(
         self: Arc<Self>,
         request: Request<v1::AcceptPlanRequest>,
-    ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
+    ) -> Answer<v1::AcceptPlanResponse> {
         let is_forwarded = request.get_ref().forwarded;
         self.change(request.map(AdminOperation::AcceptPlan), Some("accept the plan"), is_forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
-    pub(super) async fn invite(
-        self: Arc<Self>,
-        request: Request<v1::InviteRequest>,
-    ) -> Result<Response<v1::InviteResponse>, Status> {
+    pub(super) async fn invite(self: Arc<Self>, request: Request<v1::InviteRequest>) -> Answer<v1::InviteResponse> {
         let caller = Caller::of(request.extensions());
         let host = &request.get_ref().host;
         let invited = async {
@@ -158,7 +152,7 @@ impl ClusterService {
     pub(super) async fn change_policy(
         self: Arc<Self>,
         request: Request<v1::ChangePolicyRequest>,
-    ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
+    ) -> Answer<v1::ChangePolicyResponse> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let what = policy::check(&self.shared, &request).await.and_then(|()| policy::describe(&self.shared, &request));
@@ -173,7 +167,7 @@ impl ClusterService {
     pub(super) async fn split_shard(
         self: Arc<Self>,
         request: Request<v1::SplitShardRequest>,
-    ) -> Result<Response<v1::SplitShardResponse>, Status> {
+    ) -> Answer<v1::SplitShardResponse> {
         let split = *request.get_ref();
         let what = format!("split shard {}", split.shard);
         self.change(request.map(AdminOperation::SplitShard), Some(&what), split.forwarded).await?;

@@ -14,7 +14,7 @@ use kv_proto::{
 };
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
 
-use super::{kv_stream, kv_watch::WatchStream};
+use super::{Answer, kv_stream, kv_watch::WatchStream};
 use crate::{
     access::Caller,
     api::gateway::{Gateway, mismatched_result},
@@ -69,14 +69,14 @@ impl KvService {
     }
 }
 
-fn transact_response(answer: Answered) -> Result<Response<v1::TransactResponse>, Status> {
+fn transact_response(answer: Answered) -> Answer<v1::TransactResponse> {
     match answer {
         Answered::Transact(response) => Ok(Response::new(response)),
         _ => Err(mismatch()),
     }
 }
 
-fn write_response(answer: Answered) -> Result<Response<v1::WriteResponse>, Status> {
+fn write_response(answer: Answered) -> Answer<v1::WriteResponse> {
     match answer {
         Answered::Write(response) => Ok(Response::new(response)),
         _ => Err(mismatch()),
@@ -117,10 +117,7 @@ fn mismatch() -> Status {
 }
 
 /// Runs an administrative call, counts it in the request metrics, and converts its result for gRPC.
-pub(super) async fn with_metrics<T>(
-    shared: &Shared,
-    call: impl Future<Output = Result<T, Error>>,
-) -> Result<Response<T>, Status> {
+pub(super) async fn with_metrics<T>(shared: &Shared, call: impl Future<Output = Result<T, Error>>) -> Answer<T> {
     let counted = shared.metrics.requests.call(Method::Other);
     counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
 }
@@ -130,7 +127,7 @@ impl KvService {
     pub(super) async fn batch(
         self: Arc<Self>,
         request: Request<Streaming<v1::BatchRequestMessage>>,
-    ) -> Result<Response<BoxStream<'static, Result<v1::BatchResponseMessage, Status>>>, Status> {
+    ) -> Answer<BoxStream<'static, Result<v1::BatchResponseMessage, Status>>> {
         let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
         // The listener creates this state for every connection.
         let connection = connection.ok_or_else(|| Status::internal("the connection has no state"))?;
@@ -139,34 +136,25 @@ impl KvService {
         Ok(Response::new(Box::pin(answers)))
     }
 
-    pub(super) async fn get(
-        self: Arc<Self>,
-        request: Request<v1::GetRequest>,
-    ) -> Result<Response<v1::GetResponse>, Status> {
+    pub(super) async fn get(self: Arc<Self>, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
         match self.call(request.map(Operation::Get)).await? {
             Answered::Get(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
     }
 
-    pub(super) async fn put(
-        self: Arc<Self>,
-        request: Request<v1::PutRequest>,
-    ) -> Result<Response<v1::WriteResponse>, Status> {
+    pub(super) async fn put(self: Arc<Self>, request: Request<v1::PutRequest>) -> Answer<v1::WriteResponse> {
         write_response(self.call(request.map(Operation::Put)).await?)
     }
 
-    pub(super) async fn delete(
-        self: Arc<Self>,
-        request: Request<v1::DeleteRequest>,
-    ) -> Result<Response<v1::WriteResponse>, Status> {
+    pub(super) async fn delete(self: Arc<Self>, request: Request<v1::DeleteRequest>) -> Answer<v1::WriteResponse> {
         write_response(self.call(request.map(Operation::Delete)).await?)
     }
 
     pub(super) async fn open_session(
         self: Arc<Self>,
         request: Request<v1::OpenSessionRequest>,
-    ) -> Result<Response<v1::OpenSessionResponse>, Status> {
+    ) -> Answer<v1::OpenSessionResponse> {
         match self.call(request.map(Operation::OpenSession)).await? {
             Answered::OpenSession(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
@@ -176,7 +164,7 @@ impl KvService {
     pub(super) async fn scan(
         self: Arc<Self>,
         request: Request<v1::ScanRequest>,
-    ) -> Result<Response<BoxStream<'static, Result<v1::ScanResponse, Status>>>, Status> {
+    ) -> Answer<BoxStream<'static, Result<v1::ScanResponse, Status>>> {
         let (metadata, extensions, scan) = request.into_parts();
         let timeout = timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT);
         let opened = self.gateway(&metadata, Method::Scan)?.scan(Caller::of(&extensions), timeout, scan).await;
@@ -187,7 +175,7 @@ impl KvService {
     pub(super) async fn snapshot(
         self: Arc<Self>,
         request: Request<v1::SnapshotRequest>,
-    ) -> Result<Response<v1::SnapshotResponse>, Status> {
+    ) -> Answer<v1::SnapshotResponse> {
         let (metadata, extensions, call) = request.into_parts();
         let timeout = timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT);
         let result = self.gateway(&metadata, Method::Snapshot)?.snapshot(&Caller::of(&extensions), timeout, call).await;
@@ -197,21 +185,15 @@ impl KvService {
     pub(super) async fn put_with_ttl(
         self: Arc<Self>,
         request: Request<v1::PutWithTtlRequest>,
-    ) -> Result<Response<v1::WriteResponse>, Status> {
+    ) -> Answer<v1::WriteResponse> {
         write_response(self.call(request.map(Operation::PutWithTtl)).await?)
     }
 
-    pub(super) async fn renew(
-        self: Arc<Self>,
-        request: Request<v1::RenewRequest>,
-    ) -> Result<Response<v1::WriteResponse>, Status> {
+    pub(super) async fn renew(self: Arc<Self>, request: Request<v1::RenewRequest>) -> Answer<v1::WriteResponse> {
         write_response(self.call(request.map(Operation::Renew)).await?)
     }
 
-    pub(super) async fn get_ttl(
-        self: Arc<Self>,
-        request: Request<v1::GetRequest>,
-    ) -> Result<Response<v1::GetTtlResponse>, Status> {
+    pub(super) async fn get_ttl(self: Arc<Self>, request: Request<v1::GetRequest>) -> Answer<v1::GetTtlResponse> {
         match self.call(request.map(Operation::GetTtl)).await? {
             Answered::GetTtl(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
@@ -221,7 +203,7 @@ impl KvService {
     pub(super) async fn increment(
         self: Arc<Self>,
         request: Request<v1::IncrementRequest>,
-    ) -> Result<Response<v1::IncrementResponse>, Status> {
+    ) -> Answer<v1::IncrementResponse> {
         if request.get_ref().session.is_none() {
             forbid_retries(&request)?;
         }
@@ -234,14 +216,11 @@ impl KvService {
     pub(super) async fn transact(
         self: Arc<Self>,
         request: Request<v1::TransactRequest>,
-    ) -> Result<Response<v1::TransactResponse>, Status> {
+    ) -> Answer<v1::TransactResponse> {
         transact_response(self.call(request.map(Operation::Transact)).await?)
     }
 
-    pub(super) async fn execute(
-        self: Arc<Self>,
-        request: Request<v1::ExecuteRequest>,
-    ) -> Result<Response<v1::TransactResponse>, Status> {
+    pub(super) async fn execute(self: Arc<Self>, request: Request<v1::ExecuteRequest>) -> Answer<v1::TransactResponse> {
         let action = request.get_ref().topic.as_ref().and_then(|command| command.action.as_ref());
         if matches!(action, Some(v1::topic_command::Action::Publish(publish)) if !publish.id.is_empty()) {
             allow_retries(&request);

@@ -21,7 +21,7 @@ use kv_proto::{
 };
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use tonic::{codec::CompressionEncoding::Gzip, service::Routes};
+use tonic::{Response, Status, codec::CompressionEncoding::Gzip, service::Routes};
 use tonic_health::pb::health_server::HealthServer;
 
 use self::{
@@ -52,6 +52,9 @@ const HEALTH_BYTES_MAX: usize = 4 * 1024;
 
 const STORE_LIMITS: Limits =
     Limits { accepts_gzip: true, request_bytes_max: Some(MESSAGE_BYTES_MAX), response_bytes_max: None };
+
+/// The result of a gRPC handler whose response message has type `T`.
+type Answer<T> = Result<Response<T>, Status>;
 
 /// Serves gRPC on the client port until the node shuts down.
 pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {

@@ -16,7 +16,10 @@ use kv_proto::{
 };
 use tonic::{Code, Request, Response, Status};
 
-use super::kv::{KvService, allow_retries, forbid_retries, timeout_of};
+use super::{
+    Answer,
+    kv::{KvService, allow_retries, forbid_retries, timeout_of},
+};
 use crate::{
     access::Caller,
     api::gateway::{
@@ -30,8 +33,6 @@ use crate::{
 /// A request to claim topic messages stops waiting this long before its deadline, so that a message arriving at the
 /// last moment can still be delivered. The margin is capped at half of the request's timeout.
 const CLAIM_MARGIN: Duration = Duration::from_secs(1);
-
-type Answer<T> = Result<Response<T>, Status>;
 
 impl KvService {
     /// Returns the gateway for a request, its caller, and the timeout for each of its operations.
