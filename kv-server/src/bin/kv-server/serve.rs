@@ -12,7 +12,7 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 use tokio::{
-    runtime,
+    runtime::{self, Runtime},
     signal::unix::{Signal, SignalKind, signal},
     time::{Instant, sleep_until},
 };
@@ -43,18 +43,16 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
 
     raise_file_limit();
 
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
+    let runtime = new_runtime()?;
     let ending = runtime.block_on(async {
         // Install the signal handlers before starting the node, so that no signal is missed.
-        let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
-        let mut hangup = signal(SignalKind::hangup()).map_err(system_error)?;
+        let mut signals = install_signal_handlers()?;
 
         let host = Host::start(config.clone(), members)?;
         logger.follow(host.first());
         print_banner(&host, &config);
         tokio::select! {
-            ending = wait_for_exit(&host, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
+            ending = wait_for_exit(&host, stop_delay, &mut signals) => Ok::<_, Failure>(ending),
             never = supervisor::report_running(host.members().collect()) => match never {},
         }
     })?;
@@ -101,7 +99,7 @@ fn print_banner(host: &Host, config: &Config) {
 
 /// Handles signals until the host exits. The first SIGTERM or SIGINT starts a graceful shutdown after `delay`, and the
 /// second kills the nodes. SIGHUP reloads the certificates.
-async fn wait_for_exit(host: &Host, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
+async fn wait_for_exit(host: &Host, delay: Duration, [terminate, interrupt, hangup]: &mut [Signal; 3]) -> Ending {
     let mut is_stopping = false;
     let mut shutdown_at = None;
     loop {
@@ -192,6 +190,18 @@ fn list(members: &BTreeMap<kv_core::types::NodeId, String>) -> String {
     members.join(",")
 }
 
-pub(crate) fn system_error(error: std::io::Error) -> Failure {
+/// Creates a single-threaded runtime with timers, networking and signals.
+pub(crate) fn new_runtime() -> Result<Runtime, Failure> {
+    runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)
+}
+
+/// Installs the handlers for SIGTERM, SIGINT and SIGHUP, and returns their listeners in that order. Must be called
+/// within a runtime.
+pub(crate) fn install_signal_handlers() -> Result<[Signal; 3], Failure> {
+    let listen = |kind| signal(kind).map_err(system_error);
+    Ok([listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?, listen(SignalKind::hangup())?])
+}
+
+fn system_error(error: std::io::Error) -> Failure {
     Failure::new(Trouble::Internal, error.to_string())
 }

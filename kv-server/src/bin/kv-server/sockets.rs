@@ -7,16 +7,12 @@ use kv_server::{
     Failure,
     sockets::{Settings, SocketServer},
 };
-use tokio::{
-    runtime,
-    signal::unix::{SignalKind, signal},
-};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     cli, logging,
     output::print_line,
-    serve::{raise_file_limit, system_error},
+    serve::{install_signal_handlers, new_runtime, raise_file_limit},
     supervisor,
 };
 
@@ -30,7 +26,7 @@ pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
     }
     raise_file_limit();
 
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
+    let runtime = new_runtime()?;
     let ended = runtime.block_on(serve(arguments.settings()));
     // A DNS lookup of a node's name may hang, and must not delay the exit.
     runtime.shutdown_background();
@@ -38,11 +34,9 @@ pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
 }
 
 async fn serve(settings: Settings) -> Result<ExitCode, Failure> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
     // Certificate renewal tools send SIGHUP. The server detects changed files automatically, so it only needs to
     // survive the signal.
-    let _hangup = signal(SignalKind::hangup()).map_err(system_error)?;
+    let [mut terminate, mut interrupt, _hangup] = install_signal_handlers()?;
 
     let server = SocketServer::bind(settings)?;
     let http = server.http_address().map_or_else(|| "off".to_owned(), |address| address.to_string());

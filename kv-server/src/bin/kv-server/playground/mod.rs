@@ -17,29 +17,23 @@ use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
 use kv_common::text::shown_path;
 use kv_server::{Config, Failure, Trouble, testing::TestCluster};
 use rustyline::{DefaultEditor, ExternalPrinter, error::ReadlineError};
-use tokio::{
-    runtime,
-    signal::unix::{SignalKind, signal},
-    sync::mpsc,
-};
+use tokio::sync::mpsc;
 
 use self::{command::split_script, run::Session, sockets::Sockets};
 use crate::{
     cli, logging,
     output::{flushed, print_line},
-    serve::{raise_file_limit, system_error},
+    serve::{install_signal_handlers, new_runtime, raise_file_limit},
 };
 
 /// Runs the playground's cluster and its commands until they finish or a signal arrives.
 pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
     let logger = logging::init(&arguments.log_level)?;
     raise_file_limit();
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
+    let runtime = new_runtime()?;
     runtime.block_on(async {
         // Install the signal handlers before the nodes start, so that a signal never leaves temporary data behind.
-        let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
-        let mut hangup = signal(SignalKind::hangup()).map_err(system_error)?;
+        let [mut terminate, mut interrupt, mut hangup] = install_signal_handlers()?;
         tokio::select! {
             played = run_playground(arguments, &logger) => played.map(ExitCode::from),
             _ = terminate.recv() => Ok(ExitCode::from(SIGNAL_EXIT_BASE + 15)),

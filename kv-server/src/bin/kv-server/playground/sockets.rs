@@ -7,11 +7,11 @@ use kv_server::{
     Failure, Trouble,
     sockets::{Settings, SocketServer},
 };
-use tokio::{runtime, sync::oneshot};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::run::Session;
-use crate::{output::print_error, serve::system_error};
+use crate::{output::print_error, serve::new_runtime};
 
 const RIGHTS: &str = r#"{"user":"playground","all":true}"#;
 /// TTL of the playground's WebSocket authentication ticket. Every start issues a new ticket, so without a TTL, old
@@ -44,7 +44,7 @@ impl Sockets {
         settings.limits.sockets = SOCKETS_MAX;
 
         let (report, bound) = oneshot::channel();
-        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
+        let runtime = new_runtime()?;
         thread::spawn(move || {
             let _entered = runtime.enter();
             let server = SocketServer::bind(settings);
