@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     disk::{HOST_MEMBERS_MAX, member_directory, stored_members},
-    support::stop::{Failure, Trouble},
+    support::stop::{Failure, config_error},
 };
 
 /// One of the nodes that this server process runs, with its configuration and bound ports, ready to start.
@@ -110,10 +110,6 @@ fn shift_port(address: &str, by: u16) -> Result<String, Failure> {
 fn advertised_address(address: Option<&str>, listen: Option<&str>, listener: &TcpListener) -> Option<String> {
     let chosen = listen?.ends_with(":0").then(|| listener.local_addr().ok())??;
     Some(format!("{}:{}", address?.rsplit_once(':')?.0, chosen.port()))
-}
-
-fn config_error(message: String) -> Failure {
-    Failure::new(Trouble::Configuration, message)
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ use crate::{
     support::{
         faults::Faults,
         partitions::Links,
-        stop::{Failure, Trouble},
+        stop::{Failure, config_error},
     },
     telemetry::audit::AuditLog,
 };
@@ -292,14 +292,17 @@ impl Config {
     /// # Errors
     /// Returns a `Configuration` failure whose message says what to change.
     pub fn check(&self) -> Result<(), Failure> {
-        let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
+        self.check_node().and_then(|()| self.check_settings()).map_err(config_error)
+    }
+
+    fn check_node(&self) -> Result<(), String> {
         if !self.peers.is_empty() {
             peer_list::check(self)?;
         } else if !self.join.is_empty() {
             self.check_join()?;
         } else if !self.members.contains_key(&self.node) {
             let members: Vec<_> = self.members.keys().map(ToString::to_string).collect();
-            return config_error(format!(
+            return Err(format!(
                 "node {} is not in the cluster, which has {}; add it to `cluster`, or change `node`",
                 self.node,
                 members.join(", ")
@@ -309,58 +312,54 @@ impl Config {
         if !self.members.is_empty()
             && let Err(error) = self.bootstrap_settings().check()
         {
-            return config_error(error.message().to_owned());
+            return Err(error.message().to_owned());
         }
         if let Some(address) = &self.peer_address {
             check_peer_address(address)?;
         }
 
         if self.weight == 0 || self.weight > WEIGHT_MAX {
-            return config_error(format!("the weight is {}; it must be 1 to {WEIGHT_MAX}", self.weight));
+            return Err(format!("the weight is {}; it must be 1 to {WEIGHT_MAX}", self.weight));
         }
         if self.zone.len() > ADDRESS_BYTES_MAX {
-            return config_error(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
+            return Err(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
         }
 
         if self.connections_max == 0 {
-            return config_error("the connection limit is 0; it must be at least 1".to_owned());
+            return Err("the connection limit is 0; it must be at least 1".to_owned());
         }
         if let Some(connections) = self.http_connections_max.filter(|connections| *connections < 8) {
-            return config_error(format!(
-                "{connections} HTTP connections leave no room for health checks; allow 8 or more"
-            ));
+            return Err(format!("{connections} HTTP connections leave no room for health checks; allow 8 or more"));
         }
         if let Some(bytes) = self.memory_bytes.filter(|bytes| *bytes < MEMORY_BYTES_MIN) {
-            return config_error(format!("the memory budget is {bytes} bytes; it must be at least {MEMORY_BYTES_MIN}"));
+            return Err(format!("the memory budget is {bytes} bytes; it must be at least {MEMORY_BYTES_MIN}"));
         }
         if (1..UNREAD_BYTES_MIN).contains(&self.unread_bytes_max) {
-            return config_error(format!(
+            return Err(format!(
                 "the limit on unread responses is {} bytes; it must be at least {UNREAD_BYTES_MIN}",
                 self.unread_bytes_max
             ));
         }
 
         let audit_file = self.audit_log.as_ref().and_then(|log| log.file.as_ref());
-        audit_file.into_iter().chain([&self.data]).try_for_each(check_path).or_else(config_error)?;
+        audit_file.into_iter().chain([&self.data]).try_for_each(check_path)?;
 
-        Sites::check(self).or_else(config_error)?;
-        self.traces.as_deref().map_or(Ok(()), check_collector).or_else(config_error)?;
-        self.check_settings()
+        Sites::check(self)?;
+        self.traces.as_deref().map_or(Ok(()), check_collector)
     }
 
-    fn check_settings(&self) -> Result<(), Failure> {
-        let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
+    fn check_settings(&self) -> Result<(), String> {
         let settings = &self.settings;
 
         if settings.election_ticks > ELECTION_TICKS_MAX {
-            return config_error(format!(
+            return Err(format!(
                 "the election timeout is {} ticks; it must be at most {ELECTION_TICKS_MAX}, so that a cluster that \
                  loses a leader does not wait for hours",
                 settings.election_ticks
             ));
         }
         if settings.heartbeat_ticks == 0 || settings.election_ticks / 2 < settings.heartbeat_ticks {
-            return config_error(format!(
+            return Err(format!(
                 "an election timeout of {} ticks and a heartbeat interval of {} are invalid; the interval must be at \
                  least one tick, and the timeout at least two heartbeats",
                 settings.election_ticks, settings.heartbeat_ticks
@@ -371,35 +370,34 @@ impl Config {
             [("move_bytes_per_second", settings.move_bytes_per_second), ("split_bytes", settings.split_bytes)]
         {
             if (1..MOVED_BYTES_MIN).contains(&bytes) {
-                return config_error(format!(
+                return Err(format!(
                     "`{name}` is {bytes} bytes; it must be at least {MOVED_BYTES_MIN}, or 0 for no limit"
                 ));
             }
         }
 
         if settings.checkpoint_ticks == 0 {
-            return config_error("the checkpoint interval is 0 ticks; it must be at least 1".to_owned());
+            return Err("the checkpoint interval is 0 ticks; it must be at least 1".to_owned());
         }
         if !(1_000..=10_000_000).contains(&settings.tick_micros) {
-            return config_error(format!("the tick is {} us; it must be 1 ms to 10 s", settings.tick_micros));
+            return Err(format!("the tick is {} us; it must be 1 ms to 10 s", settings.tick_micros));
         }
         Ok(())
     }
 
-    fn check_join(&self) -> Result<(), Failure> {
-        let config_error = |message: &str| Err(Failure::new(Trouble::Configuration, message));
+    fn check_join(&self) -> Result<(), String> {
         if !self.members.is_empty() {
-            return config_error(
-                "`cluster` bootstraps a new cluster and `join` joins an existing one; give only one of them",
+            return Err(
+                "`cluster` bootstraps a new cluster and `join` joins an existing one; give only one of them".to_owned()
             );
         }
         let Some(own) = &self.peer_address else {
-            return config_error(
-                "a node that joins needs an address at which its peers reach it; pass --peer HOST:PORT",
+            return Err(
+                "a node that joins needs an address at which its peers reach it; pass --peer HOST:PORT".to_owned()
             );
         };
         if self.join.iter().all(|address| address == own) {
-            return config_error("`join` names only this node itself; name some members of the cluster");
+            return Err("`join` names only this node itself; name some members of the cluster".to_owned());
         }
         Ok(())
     }
@@ -422,18 +420,17 @@ fn check_collector(url: &str) -> Result<(), String> {
 }
 
 /// Validates a peer address that will be advertised to other nodes.
-fn check_peer_address(address: &str) -> Result<(), Failure> {
-    let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
+fn check_peer_address(address: &str) -> Result<(), String> {
     let host = address.rsplit_once(':').filter(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
     let Some((host, port)) = host.filter(|(host, _)| !host.is_empty()) else {
-        return config_error(format!("the peer address is `{address}`; it must be HOST:PORT, such as 127.0.0.1:7204"));
+        return Err(format!("the peer address is `{address}`; it must be HOST:PORT, such as 127.0.0.1:7204"));
     };
     if address.len() > ADDRESS_BYTES_MAX {
-        return config_error(format!("the peer address is longer than {ADDRESS_BYTES_MAX} bytes"));
+        return Err(format!("the peer address is longer than {ADDRESS_BYTES_MAX} bytes"));
     }
     let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     if ip.is_some_and(|ip| ip.is_unspecified()) {
-        return config_error(format!(
+        return Err(format!(
             "other nodes can't connect to {address}; give them an address of this machine, such as HOST:{port}, and \
              listen on all of its addresses with --peer-listen {address}"
         ));

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_core::{bootstrap::BootstrapSettings, types::NodeId};
 
 use super::{Config, check_peer_address};
-use crate::support::stop::{Failure, Trouble};
 
 /// Returns the initial members listed in `peers`. Each member's node id is its position in the sorted address list,
 /// starting at 1.
@@ -14,20 +13,19 @@ fn initial_members(config: &Config) -> BTreeMap<NodeId, String> {
     (1..).map(NodeId).zip(BTreeSet::from_iter(config.peers.clone())).collect()
 }
 
-pub(super) fn check(config: &Config) -> Result<(), Failure> {
-    let config_error = |message: &str| Err(Failure::new(Trouble::Configuration, message));
+pub(super) fn check(config: &Config) -> Result<(), String> {
     if config.node != NodeId(0) || !config.members.is_empty() || !config.join.is_empty() {
-        return config_error("`peers` replaces `node`, `cluster` and `join`; leave those out");
+        return Err("`peers` replaces `node`, `cluster` and `join`; leave those out".to_owned());
     }
     if config.peer_address.is_none() {
-        return config_error("`peers` needs this node's own address too; pass --peer HOST:PORT, spelt as in the list");
+        return Err("`peers` needs this node's own address too; pass --peer HOST:PORT, spelt as in the list".to_owned());
     }
     config.peers.iter().try_for_each(|address| check_peer_address(address))?;
     let members = initial_members(config);
     if members.len() < config.peers.len() {
-        return config_error("`peers` names an address twice");
+        return Err("`peers` names an address twice".to_owned());
     }
-    BootstrapSettings { members, ..config.bootstrap_settings() }.check().or_else(|error| config_error(error.message()))
+    BootstrapSettings { members, ..config.bootstrap_settings() }.check().map_err(|error| error.message().to_owned())
 }
 
 /// Translates `config.peers` into the other membership settings. If this node is in the list and `may_bootstrap` is

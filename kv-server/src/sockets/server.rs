@@ -15,7 +15,7 @@ use crate::{
     net::tls::site::SiteTls,
     support::{
         open_files::open_files_max,
-        stop::{Failure, Trouble},
+        stop::{Failure, Trouble, config_error},
     },
 };
 
@@ -84,7 +84,6 @@ impl SocketServer {
     /// # Errors
     /// Fails if a setting is invalid or an address can't be bound.
     pub fn bind(settings: Settings) -> Result<Self, Failure> {
-        let config_error = |message: String| Failure::new(Trouble::Configuration, message);
         let builder = settings.token.map_or_else(Client::builder, |token| Client::builder().token(token));
         let unusable = |error: kv_client::Error| config_error(format!("--endpoints can't be used: {error}"));
         let builder = builder.url(&settings.endpoints).map_err(unusable)?;
@@ -93,7 +92,7 @@ impl SocketServer {
         let tls =
             settings.tls.map(|(certificate, key)| SiteTls::open(certificate, key)).transpose().map_err(config_error)?;
         if settings.drain > DRAIN_MAX {
-            return Err(config_error("--drain must be at most 1h".to_owned()));
+            return Err(config_error("--drain must be at most 1h"));
         }
 
         let may_be_public = settings.insecure || tls.is_some();

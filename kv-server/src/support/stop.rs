@@ -79,6 +79,11 @@ impl Failure {
     }
 }
 
+/// Creates a failure for an invalid configuration. The message should say what to change.
+pub(crate) fn config_error(message: impl fmt::Display) -> Failure {
+    Failure::new(Trouble::Configuration, message.to_string())
+}
+
 /// Advice for the operator of a node whose data is corrupt.
 const CORRUPTION_ADVICE: &str = "Keep the directory as it is, and check the disk. The node can't rejoin, and an \
      older copy of the directory must never be started, since it is missing writes that the node acknowledged. If \

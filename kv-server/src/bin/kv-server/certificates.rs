@@ -5,11 +5,11 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::Args;
 use kv_common::text::shown_path;
 use kv_server::{
-    Failure, Trouble,
+    Failure,
     tls::{Authority, Issued},
 };
 
-use crate::output::print_line;
+use crate::{cli::config_error, output::print_line};
 
 #[derive(Debug, Args)]
 pub(crate) struct Certificates {
@@ -30,10 +30,7 @@ pub(crate) struct Certificates {
 /// Validates all host and user names, then issues the certificates and prints their paths.
 pub(crate) fn run(Certificates { directory, hosts, mut users }: Certificates) -> Result<ExitCode, Failure> {
     if hosts.is_empty() && users.is_empty() {
-        return Err(Failure::new(
-            Trouble::Configuration,
-            "pass --host HOST for each node, or --user NAME for a client",
-        ));
+        return Err(config_error("pass --host HOST for each node, or --user NAME for a client"));
     }
     let nodes: Vec<Vec<_>> = hosts.iter().map(|names| names.split(',').map(str::trim).collect()).collect();
     nodes.iter().flatten().try_for_each(|host| Authority::hosts(host).map(drop))?;

@@ -32,7 +32,7 @@ use crate::{
     },
     support::{
         log_rate_limit::LogRateLimit,
-        stop::{Failure, Trouble},
+        stop::{Failure, Trouble, config_error},
     },
     telemetry::metrics::{Metrics, PortCounters},
 };
@@ -260,13 +260,10 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
 
     let local = listener.local_addr().map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
     if !may_be_public && !local.ip().is_loopback() {
-        return Err(Failure::new(
-            Trouble::Configuration,
-            format!(
-                "{address} ({what}) can be reached from other machines, and connections need not be encrypted; listen on \
+        return Err(config_error(format!(
+            "{address} ({what}) can be reached from other machines, and connections need not be encrypted; listen on \
                  127.0.0.1, require TLS with --tls-cert, or pass --insecure if the network is trusted"
-            ),
-        ));
+        )));
     }
     Ok(listener)
 }

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     disk::exists,
-    support::stop::{Failure, Trouble},
+    support::stop::{Failure, Trouble, config_error},
 };
 
 const AUTHORITY_DAYS: u32 = 3_650;
@@ -268,8 +268,4 @@ fn store(
             Err(Failure::new(Trouble::Disk, format!("{} can't be written: {error}", shown_path(&issued.certificate))))
         }
     }
-}
-
-fn config_error(cause: impl fmt::Display) -> Failure {
-    Failure::new(Trouble::Configuration, cause.to_string())
 }

@@ -24,7 +24,7 @@ use crate::{
     node::entry::{bootstrap::BootstrapDriver, joining::JoinDriver, known_cluster::Membership},
     peers::Peers,
     shared::Shared,
-    support::stop::{Failure, Trouble},
+    support::stop::{Failure, Trouble, config_error},
 };
 
 /// The way in which a node becomes a member of its cluster: by bootstrapping or by joining.
@@ -62,10 +62,9 @@ impl ClusterEntry {
                  --peer, or --node {node} and --cluster, as before; or give the node that joins an empty directory",
                 node = identity.node
             )),
-            (None, None) if joins && config.node != NodeId(0) => Err(Failure::new(
-                Trouble::Configuration,
-                "the cluster assigns the id of a joining node; leave --node out",
-            )),
+            (None, None) if joins && config.node != NodeId(0) => {
+                Err(config_error("the cluster assigns the id of a joining node; leave --node out"))
+            }
 
             (_, Some(_)) => JoinDriver::begin(config, directory, entropy, shared, own).map(Self::Joining),
             (None, None) if joins => JoinDriver::begin(config, directory, entropy, shared, own).map(Self::Joining),

@@ -15,7 +15,7 @@ use kv_client::console::help::{COLUMNS_MAX, Layout};
 use kv_server::{Failure, disk::DATA_FORMAT};
 
 use self::keys::Keys;
-pub(crate) use self::sockets::Sockets;
+pub(crate) use self::{keys::config_error, sockets::Sockets};
 use crate::{administrator::NewAdministrator, certificates::Certificates};
 
 /// The server for kv, a distributed key-value store.

@@ -21,7 +21,10 @@ use kv_server::{
     recovery::{LeftCluster, Reading},
 };
 
-use crate::{cli::Recover, output::print_line};
+use crate::{
+    cli::{Recover, config_error},
+    output::print_line,
+};
 
 /// Reports which data a recovery may lose, and performs the recovery if `--apply` was given.
 pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
@@ -124,12 +127,8 @@ impl RequiredConfirmations {
     /// for any confirmation that the flags omit.
     fn confirm(&self, cluster: &LeftCluster, given: &Recover, command: &str) -> Result<(), Failure> {
         let is_asked = io::stdin().is_terminal() && io::stderr().is_terminal();
-        let usage = |what: String| {
-            Err(Failure::new(
-                Trouble::Configuration,
-                format!("{what}. Nothing was changed. To proceed:\n    {command}"),
-            ))
-        };
+        let usage =
+            |what: String| Err(config_error(format!("{what}. Nothing was changed. To proceed:\n    {command}")));
 
         // Rerunning the same command after a failure must work, even if the failed run already removed the lost nodes.
         let mut lost: BTreeSet<u64> = given.lost_nodes.iter().copied().collect();

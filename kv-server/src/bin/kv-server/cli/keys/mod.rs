@@ -536,6 +536,7 @@ fn parse_cluster(text: &str) -> Result<BTreeMap<NodeId, String>, Failure> {
     Ok(members)
 }
 
-pub(super) fn config_error(message: impl Into<String>) -> Failure {
+/// Creates a failure for an invalid setting or argument. The message should say what to change.
+pub(crate) fn config_error(message: impl Into<String>) -> Failure {
     Failure::new(Trouble::Configuration, message)
 }
