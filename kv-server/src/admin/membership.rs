@@ -13,7 +13,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use kv_client::transport::NotConnected;
 use kv_core::{
     bootstrap::{Admittance, BootstrapRecord, WEIGHT_MAX},
@@ -427,15 +426,11 @@ async fn send(channel: Channel, operation: AdminOperation) -> Result<AdminOutcom
 /// random id) and `level` (this build's feature level).
 pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
     v1::JoinRequest {
-        incarnation: Bytes::new(),
         peer_address: own.peer_address.clone(),
         client_address: own.client_address.clone(),
         zone: own.zone.clone(),
         weight: own.weight,
-        forwarded: false,
-        level: 0,
-        replaces: false,
-        host: 0,
+        ..Default::default()
     }
 }
 

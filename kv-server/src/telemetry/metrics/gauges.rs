@@ -17,9 +17,9 @@ use crate::{
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
 const NODE_GAUGES: [Row<Report>; 22] = [
-    ("kv_ready", "1 if the node accepts traffic.", |report| f64::from(u8::from(report.ready))),
+    ("kv_ready", "1 if the node accepts traffic.", |report| f64::from(report.ready)),
     ("kv_node_distant", "1 if the node is slow only because its zone is far away.", |report| {
-        bool_to_f64(report.is_distant)
+        f64::from(report.is_distant)
     }),
     ("kv_inbox_events", "Events queued for the event loop.", |report| report.inbox_events as f64),
     ("kv_requests_outstanding", "Requests accepted and not yet answered.", |report| report.requests_outstanding as f64),
@@ -27,10 +27,10 @@ const NODE_GAUGES: [Row<Report>; 22] = [
     ("kv_asking_bytes", "Bytes of open calls and incomplete messages.", |report| report.request_bytes as f64),
     ("kv_peer_queue_messages", "Messages queued on peer connections.", |report| report.peer_queue_messages as f64),
     ("kv_disk_full", "1 if the node refuses puts, to reserve its free space for deletes and compaction.", |report| {
-        report.node.as_ref().map_or(0.0, |node| bool_to_f64(node.disk_full))
+        report.node.as_ref().map_or(0.0, |node| f64::from(node.disk_full))
     }),
     ("kv_log_stalled", "1 if the log's disk is unresponsive.", |report| {
-        report.node.as_ref().map_or(0.0, |node| bool_to_f64(node.log_stalled))
+        report.node.as_ref().map_or(0.0, |node| f64::from(node.log_stalled))
     }),
     ("kv_disk_free_bytes", "Free bytes on the disk of the data directory.", |report| report.disk_free_bytes as f64),
     ("kv_disk_room_bytes", "Bytes of additional data that the disk can hold.", |report| {
@@ -63,28 +63,28 @@ const NODE_GAUGES: [Row<Report>; 22] = [
     (
         "kv_cluster_awaits_acceptance",
         "1 if automatic changes are paused until an operator accepts the plan.",
-        |report| bool_to_f64(report.members.awaits_acceptance),
+        |report| f64::from(report.members.awaits_acceptance),
     ),
     (
         "kv_cluster_repair_held",
         "On the meta shard's leader: 1 if replacing further unresponsive nodes is on hold.",
-        |report| bool_to_f64(report.planner.as_ref().is_some_and(|planner| planner.hold.is_some())),
+        |report| f64::from(report.planner.as_ref().is_some_and(|planner| planner.hold.is_some())),
     ),
 ];
 
 const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
-    ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| bool_to_f64(shard.role == Role::Leader)),
+    ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| f64::from(shard.role == Role::Leader)),
     ("kv_shard_term", "The replica's term.", |shard| shard.term.0 as f64),
     ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),
     ("kv_shard_applied", "The last index applied.", |shard| shard.applied.0 as f64),
     ("kv_shard_lag", "Committed indexes that are not applied yet.", |shard| lag(shard, shard.applied)),
     ("kv_shard_live", "1 if the replica's state is verified and it is serving.", |shard| {
-        bool_to_f64(shard.live && !shard.quarantined)
+        f64::from(shard.live && !shard.quarantined)
     }),
     (
         "kv_shard_disputed",
         "1 if replicas hold different states and no majority agrees on one: the shard stops.",
-        |shard| bool_to_f64(shard.disputed),
+        |shard| f64::from(shard.disputed),
     ),
     ("kv_shard_unconfirmed", "Indexes applied since the newest checkpoint that a majority agrees with.", |shard| {
         shard.applied.0.saturating_sub(shard.confirmed.unwrap_or_default().0) as f64
@@ -117,10 +117,6 @@ const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
     }),
     ("kv_shard_data_bytes", "Bytes of the keys and values in the newest checkpoint.", |shard| shard.data_bytes as f64),
 ];
-
-fn bool_to_f64(condition: bool) -> f64 {
-    f64::from(u8::from(condition))
-}
 
 fn lag(shard: &ShardStatus, index: LogIndex) -> f64 {
     shard.commit.0.saturating_sub(index.0) as f64
@@ -189,7 +185,7 @@ impl Gauges {
 
         for reason in SlowReason::ALL {
             let is_slow = report.node.as_ref().is_some_and(|node| node.slow == Some(reason));
-            self.slow.with_label_values(&[reason.name()]).set(bool_to_f64(is_slow));
+            self.slow.with_label_values(&[reason.name()]).set(f64::from(is_slow));
         }
 
         for cause in Cause::ALL {

@@ -59,21 +59,16 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
 }
 
 fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
-    let bar = io::stderr().is_terminal().then(|| {
-        let style = ProgressStyle::with_template("reading {msg} [{bar:30}] {bytes} of {total_bytes}")
-            .expect("the template is valid");
-        ProgressBar::new(0).with_style(style.progress_chars("=> "))
-    });
+    let style = ProgressStyle::with_template("reading {msg} [{bar:30}] {bytes} of {total_bytes}")
+        .expect("the template is valid");
+    // The bar is hidden unless stderr is a terminal.
+    let bar = ProgressBar::new(0).with_style(style.progress_chars("=> "));
     let cluster = LeftCluster::read_despite_lost_logs(directories, |reading: Reading<'_>| {
-        if let Some(bar) = &bar {
-            bar.set_length(reading.all);
-            bar.set_message(shown_path(reading.path));
-            bar.set_position(reading.done);
-        }
+        bar.set_length(reading.all);
+        bar.set_message(shown_path(reading.path));
+        bar.set_position(reading.done);
     });
-    if let Some(bar) = bar {
-        bar.finish_and_clear();
-    }
+    bar.finish_and_clear();
     cluster
 }
 
