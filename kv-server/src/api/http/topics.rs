@@ -20,10 +20,7 @@ use kv_client::{
     topic_text::{TopicJson, age_limit, backoff, number_limit, size_limit, time_ms, when_full},
     topics::{BATCH_MAX, Delivery, DeliveryId, Message, Received, Start, TopicOptions, Verdict},
 };
-use kv_common::{
-    json_bytes::Rule,
-    text::{self, millis},
-};
+use kv_common::text::{self, millis};
 use kv_core::{
     topic::{ID_BYTES_MAX, Name, TOPICS, Tuning},
     types::{KEY_BYTES_MAX, Ttl},
@@ -38,7 +35,10 @@ use super::{
     problem::Problem,
     query::ttl_millis,
 };
-use crate::api::gateway::topics::{TopicError, delivery_ids, id_texts, nack};
+use crate::api::{
+    gateway::topics::{TopicError, delivery_ids, id_texts, nack},
+    json::object::Object,
+};
 
 type Answer = Result<Response, Problem>;
 
@@ -154,12 +154,11 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
     }
     let published = call.gateway.publish(&call.caller, publish).await?;
 
-    let mut answer = json!({ "partition": published.partition, "offset": published.offset });
-    for (name, is_set) in [("delayed", published.is_delayed), ("duplicate", published.is_duplicate)] {
-        if is_set {
-            answer[name] = json!(true);
-        }
-    }
+    let answer = Object::default()
+        .with("partition", published.partition)
+        .with("offset", published.offset)
+        .optional("delayed", published.is_delayed.then_some(true))
+        .optional("duplicate", published.is_duplicate.then_some(true));
     Ok(response(&answer))
 }
 
@@ -206,10 +205,7 @@ async fn claim(call: &Call<'_>, topic: &str) -> Answer {
     };
 
     let delivery = |delivery: &Delivery| {
-        let mut object = as_json(delivery);
-        object["id"] = json!(delivery.id().to_string());
-        object["attempts"] = json!(delivery.attempts());
-        object
+        as_json(delivery).with("id", delivery.id().to_string()).with("attempts", delivery.attempts())
     };
     let answer = |all: &[Delivery]| response(&json!({ "deliveries": all.iter().map(delivery).collect::<Value>() }));
     Ok(call.gateway.claim(call.caller.clone(), call.timeout()?, request, answer).await?)
@@ -245,14 +241,13 @@ fn ids_in(body: &[u8]) -> Result<Vec<DeliveryId>, Problem> {
 
 /// Converts a topic message to JSON. A key or value is base64-encoded if it isn't UTF-8, or if it contains control
 /// characters other than whitespace, since JSON needs up to six bytes to escape each of those.
-fn as_json(message: &Message) -> Value {
-    let mut object =
-        json!({ "partition": message.partition, "offset": message.offset, "time_ms": time_ms(message.time) });
-    for (name, bytes) in message.key.iter().map(|key| ("key", key)).chain([("value", &message.value)]) {
-        let (name, text) = Rule::PlainOrBase64.field(name, bytes);
-        object[&*name] = json!(text);
-    }
-    object
+fn as_json(message: &Message) -> Object {
+    Object::default()
+        .with("partition", message.partition)
+        .with("offset", message.offset)
+        .with("time_ms", time_ms(message.time))
+        .bytes("key", message.key.as_deref())
+        .bytes("value", Some(&message.value))
 }
 
 fn client(call: &Call<'_>) -> Result<Client, Problem> {

@@ -6,10 +6,11 @@ use kv_client::{
     topics::{Message, Published},
 };
 use kv_common::{json_bytes::Rule, text::millis};
+use serde::Serialize;
 use serde_json::{Map, Value};
 
 /// A builder for a JSON object.
-#[derive(Default)]
+#[derive(Default, Serialize)]
 pub(crate) struct Object(Map<String, Value>);
 
 impl Object {
