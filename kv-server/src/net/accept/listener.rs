@@ -262,7 +262,7 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
     if !may_be_public && !local.ip().is_loopback() {
         return Err(config_error(format!(
             "{address} ({what}) can be reached from other machines, and connections need not be encrypted; listen on \
-                 127.0.0.1, require TLS with --tls-cert, or pass --insecure if the network is trusted"
+             127.0.0.1, require TLS with --tls-cert, or pass --insecure if the network is trusted"
         )));
     }
     Ok(listener)
