@@ -99,10 +99,7 @@ impl Line {
     /// Creates an audit line without a key. An overly long description `what` is truncated.
     pub(crate) fn new(user: &str, from: Option<SocketAddr>, what: &str) -> Self {
         let what = match what.len() > AUDIT_EVENT_BYTES_MAX {
-            true => {
-                (0..=AUDIT_EVENT_BYTES_MAX - 3).rev().find_map(|end| what.get(..end)).unwrap_or_default().to_owned()
-                    + "..."
-            }
+            true => format!("{}...", &what[..what.floor_char_boundary(AUDIT_EVENT_BYTES_MAX - 3)]),
             false => what.to_owned(),
         };
         Self { user: user.to_owned(), from, what, key: None, to: None }
