@@ -14,6 +14,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use kv_client::admin::format::count;
 use kv_common::text::shown_path;
 use kv_core::{recovery::Left, shard_map::Standing, types::NodeId, users::USERS_PATH};
 use kv_server::{
@@ -148,10 +149,8 @@ impl RequiredConfirmations {
         let is_partly_done = empty > self.empty_shards && cluster.was_interrupted();
         if empty != self.empty_shards && !is_partly_done {
             if given.empty_shards.is_some() || !is_asked {
-                return usage(format!(
-                    "you must accept the complete loss of {}",
-                    report::count(self.empty_shards, "shard")
-                ));
+                let shards = count(self.empty_shards as u64, "shard");
+                return usage(format!("you must accept the complete loss of {shards}"));
             }
             ask("To proceed, type the number of shards that will start empty: ", |answer| {
                 answer.parse() == Ok(self.empty_shards)

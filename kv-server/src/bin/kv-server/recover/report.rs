@@ -161,9 +161,9 @@ fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<Strin
 
     if undecided > 0 {
         lines.push(format!(
-            "Up to {} at the end of the logs may not have been acknowledged. They now count as committed, so writes \
-             that were reported as failed may reappear.",
-            count(usize::try_from(undecided).unwrap_or(usize::MAX), "entry")
+            "Up to {undecided} {} at the end of the logs may not have been acknowledged. They now count as committed, \
+             so writes that were reported as failed may reappear.",
+            if undecided == 1 { "entry" } else { "entries" }
         ));
     }
 
@@ -266,15 +266,6 @@ pub(super) fn nodes(nodes: &[NodeId]) -> String {
         0 => "no node".to_owned(),
         1 => format!("node {}", ids[0]),
         _ => format!("nodes {}", join_with_and(&ids)),
-    }
-}
-
-/// Formats a count with a singular or plural noun, for example "1 shard", "2 shards" or "2 entries".
-pub(super) fn count(count: usize, what: &str) -> String {
-    match (count, what.strip_suffix('y')) {
-        (1, _) => format!("1 {what}"),
-        (_, Some(stem)) => format!("{count} {stem}ies"),
-        _ => format!("{count} {what}s"),
     }
 }
 
