@@ -14,6 +14,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use kv_client::admin::format::count;
 use kv_common::text::shown_path;
 use kv_core::{recovery::Left, shard_map::Standing, types::NodeId, users::USERS_PATH};
 use kv_server::{
@@ -21,7 +22,10 @@ use kv_server::{
     recovery::{LeftCluster, Reading},
 };
 
-use crate::{cli::Recover, output::print_line};
+use crate::{
+    cli::{Recover, config_error},
+    output::print_line,
+};
 
 /// Reports which data a recovery may lose, and performs the recovery if `--apply` was given.
 pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
@@ -56,21 +60,16 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
 }
 
 fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
-    let bar = io::stderr().is_terminal().then(|| {
-        let style = ProgressStyle::with_template("reading {msg} [{bar:30}] {bytes} of {total_bytes}")
-            .expect("the template is valid");
-        ProgressBar::new(0).with_style(style.progress_chars("=> "))
-    });
+    let style = ProgressStyle::with_template("reading {msg} [{bar:30}] {bytes} of {total_bytes}")
+        .expect("the template is valid");
+    // The bar is hidden unless stderr is a terminal.
+    let bar = ProgressBar::new(0).with_style(style.progress_chars("=> "));
     let cluster = LeftCluster::read_despite_lost_logs(directories, |reading: Reading<'_>| {
-        if let Some(bar) = &bar {
-            bar.set_length(reading.all);
-            bar.set_message(shown_path(reading.path));
-            bar.set_position(reading.done);
-        }
+        bar.set_length(reading.all);
+        bar.set_message(shown_path(reading.path));
+        bar.set_position(reading.done);
     });
-    if let Some(bar) = bar {
-        bar.finish_and_clear();
-    }
+    bar.finish_and_clear();
     cluster
 }
 
@@ -124,12 +123,8 @@ impl RequiredConfirmations {
     /// for any confirmation that the flags omit.
     fn confirm(&self, cluster: &LeftCluster, given: &Recover, command: &str) -> Result<(), Failure> {
         let is_asked = io::stdin().is_terminal() && io::stderr().is_terminal();
-        let usage = |what: String| {
-            Err(Failure::new(
-                Trouble::Configuration,
-                format!("{what}. Nothing was changed. To proceed:\n    {command}"),
-            ))
-        };
+        let usage =
+            |what: String| Err(config_error(format!("{what}. Nothing was changed. To proceed:\n    {command}")));
 
         // Rerunning the same command after a failure must work, even if the failed run already removed the lost nodes.
         let mut lost: BTreeSet<u64> = given.lost_nodes.iter().copied().collect();
@@ -154,10 +149,8 @@ impl RequiredConfirmations {
         let is_partly_done = empty > self.empty_shards && cluster.was_interrupted();
         if empty != self.empty_shards && !is_partly_done {
             if given.empty_shards.is_some() || !is_asked {
-                return usage(format!(
-                    "you must accept the complete loss of {}",
-                    report::count(self.empty_shards, "shard")
-                ));
+                let shards = count(self.empty_shards as u64, "shard");
+                return usage(format!("you must accept the complete loss of {shards}"));
             }
             ask("To proceed, type the number of shards that will start empty: ", |answer| {
                 answer.parse() == Ok(self.empty_shards)
