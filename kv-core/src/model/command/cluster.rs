@@ -13,7 +13,7 @@ use crate::model::{
     shard_map::{
         ADDRESS_BYTES_MAX, ReplicaPlace, ShardMap, Standing,
         members::decode_member_state,
-        rows::{decode_places, encode_places},
+        rows::{decode_places, decode_text, encode_places},
     },
     types::{Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
     users::{UserChangeError, UserStoreCommand},
@@ -481,16 +481,9 @@ impl JoiningNode {
 
     fn decode(reader: &mut Reader, has_host: bool) -> Result<Self, CodecError> {
         let incarnation = Incarnation(reader.u128()?);
-        let mut text = || {
-            let bytes = reader.bytes()?;
-            if bytes.len() > ADDRESS_BYTES_MAX {
-                return Err(CodecError("a text of at most 300 bytes"));
-            }
-            String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
-        };
-        let peer_address = text()?;
-        let client_address = text()?;
-        let zone = text()?;
+        let peer_address = decode_text(reader)?;
+        let client_address = decode_text(reader)?;
+        let zone = decode_text(reader)?;
         let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
         let host = has_host.then(|| reader.varint().map(NodeId)).transpose()?;
         Ok(Self { incarnation, peer_address, client_address, zone, weight, host })
