@@ -493,7 +493,7 @@ fn invalid_membership_commands_report_their_cause() {
         (&["node", "remove", "host9:7201"], "no node has the address"),
         (&["shard", "move", "n2", "--from", "2", "--to", "4"], "this is a node, and a shard is wanted"),
         (&["shard", "move", "2", "--from", "1", "--to", "3"], "it has replicas on nodes 1, 2 and 3"),
-        (&["node", "drain", "2", "--wait", "10M"], "M stands for months"),
+        (&["node", "drain", "2", "--wait", "10M"], "m stands for minutes"),
     ] {
         let output = kv(&cluster, args);
         assert_eq!(code(&output), 2, "{output:?}");

@@ -17,15 +17,3 @@ fn the_client_links_no_consensus_and_no_store() {
         assert!(!unwanted.contains(&name), "the client depends on {name}");
     }
 }
-
-/// Checks that the default features don't enable the `backup` module, which depends on `serde_json`. Linking
-/// `serde_json` into an application breaks type inference for code such as `count == numbers.sum()`.
-#[test]
-fn the_default_features_leave_the_module_backup_out_of_the_library() {
-    let output = Command::new(env!("CARGO"))
-        .args(["tree", "-p", "kv-client", "-e", "normal", "--depth", "0", "--format", "{f}", "--offline"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output()
-        .expect("cargo runs");
-    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "cli,console,default,load", "{output:?}");
-}

@@ -41,9 +41,9 @@ impl RateBucket {
         Ok(())
     }
 
-    /// Returns how long to wait until the bucket no longer exceeds its burst, or `None` if it doesn't.
+    /// Returns how long to wait until the bucket is below its burst, or `None` if it is.
     pub(crate) fn delay(&self) -> Option<Duration> {
-        self.take(0).err()
+        self.backlog().checked_sub(self.burst).map(|excess| excess + Duration::from_millis(1))
     }
 
     /// Returns the time until the bucket is empty.

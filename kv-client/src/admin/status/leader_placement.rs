@@ -1,6 +1,6 @@
 //! Determines whether a cluster is still about to raise its feature level or reassign its preferred leaders.
 
-use kv_core::level::Level;
+use kv_core::{cluster_settings::Setting, level::Level};
 
 use super::layout::{Layout, Node};
 
@@ -23,7 +23,9 @@ impl Layout {
     /// while the upgrade is on hold, a node is unresponsive, or a network link is broken.
     #[must_use]
     pub fn is_placing_leaders(&self) -> bool {
-        let has_all_reports = self.nodes.iter().all(|node| node.report.is_ok());
+        let setting = self.settings.iter().find(|setting| setting.name == Setting::Leaders.name());
+        let has_all_reports =
+            setting.is_some_and(|setting| setting.in_force.values().map(Vec::len).sum::<usize>() == self.nodes.len());
         if self.level < Level::LEADER_PLACEMENT.0 {
             return !self.is_level_held && self.broken_links.is_empty() && has_all_reports;
         }

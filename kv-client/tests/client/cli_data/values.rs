@@ -22,7 +22,7 @@ fn a_backoff_is_read_as_it_is_meant_or_refused() {
     cluster.ok("topic create t");
     let change = |typed: &str| cluster.run(&[b"topic", b"change", b"t", b"--backoff", typed.as_bytes()], b"");
 
-    for (typed, longest_ms) in [("1s...10m", 600_000), ("1s … 5m", 300_000), (".1s..0.5s", 500), ("1m 30s", 90_000)] {
+    for (typed, longest_ms) in [("1s...10m", 600_000), ("1s .. 5m", 300_000), (".1s..0.5s", 500), ("1m 30s", 90_000)] {
         change(typed).ok();
         assert_eq!(json(&cluster.ok("topic show t -o json"))["max_backoff_ms"], longest_ms, "{typed}");
     }

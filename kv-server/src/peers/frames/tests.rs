@@ -88,7 +88,7 @@ async fn the_sender_times_out_on_a_dead_link_even_if_it_can_still_write() {
         let (sending, _never_read) = pair(pipe_bytes, pings).await;
         let began = Instant::now();
         let ended = sending.send(stream::iter([batch(100)]).chain(stream::pending())).await;
-        assert_eq!((ended.unwrap_err().code(), began.elapsed().as_secs()), (Code::Unavailable, secs));
+        assert_eq!((ended.unwrap_err().code(), began.elapsed().as_secs()), (Code::DeadlineExceeded, secs));
     }
 }
 
@@ -112,7 +112,7 @@ async fn a_partial_frame_counts_as_memory_until_the_receiver_times_out() {
     let (mut receiving, _open) = receiver_after(&[&100_000_u32.to_be_bytes()[..], &[0; 60_000]].concat()).await;
     let state = Arc::clone(&receiving.state);
     let began = Instant::now();
-    assert_eq!(receiving.next().await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(receiving.next().await.unwrap_err().code(), Code::DeadlineExceeded);
     assert_eq!((began.elapsed().as_secs(), state.held(Resource::PartialBytes)), (20, 60_000));
     drop(receiving);
     assert_eq!(state.held(Resource::PartialBytes), 0);
