@@ -1,20 +1,9 @@
-//! Serves the single HTTP request of a connection, which must be a GET without a body. Callers must apply a timeout.
+//! Reads and responds to the single HTTP request of a connection, which must be a GET without a body. Callers must
+//! apply a timeout.
 
-use std::{
-    cell::Cell,
-    convert::Infallible,
-    future::poll_fn,
-    io::{self, Cursor},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
-use hyper::{
-    Method, StatusCode,
-    body::{Body, Incoming},
-    server::conn::http1,
-    service::service_fn,
-};
-use hyper_util::rt::TokioIo;
+use axum::http::StatusCode;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,
@@ -24,76 +13,111 @@ use super::session::connection::Io;
 
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 128;
+const READ_BYTES: usize = 1024;
 /// How long to wait for the client to close its side of the connection after a response.
 const LINGER: Duration = Duration::from_secs(1);
 
-pub(super) type Request = hyper::Request<Incoming>;
-pub(super) type Response = hyper::Response<String>;
+const MALFORMED: Refusal = Refusal(StatusCode::BAD_REQUEST, "this is not an HTTP request; check ws:// against wss://");
+const TOO_LARGE: Refusal = Refusal(
+    StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+    "a request is limited to 16 KiB and 128 headers; send fewer cookies",
+);
 
 /// The HTTP status code and message with which a request is rejected.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Refusal(pub(super) StatusCode, pub(super) &'static str);
 
-/// Reads a request, and sends the response of `handle`. Returns the connection if the response switched protocols, and
-/// otherwise closes it. The reason for a rejection is passed to `log`.
-pub(super) async fn serve(
-    io: Box<dyn Io>,
-    log: &dyn Fn(&str),
-    handle: impl AsyncFn(&Request) -> Result<Response, Refusal>,
-) -> io::Result<Option<Box<dyn Io>>> {
-    let is_upgraded = Cell::new(false);
-    let respond = async |request: Request| {
-        let response = match *request.method() {
-            Method::GET if request.body().is_end_stream() => handle(&request).await,
-            Method::GET => Err(Refusal(StatusCode::BAD_REQUEST, "send the request without a body")),
-            _ => Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, "this port takes only GET")),
-        };
-        let response =
-            response.inspect_err(|refusal| log(refusal.1)).unwrap_or_else(|Refusal(status, why)| text(status, why));
-        is_upgraded.set(response.status() == StatusCode::SWITCHING_PROTOCOLS);
-        Ok::<_, Infallible>(response)
-    };
-
-    let mut builder = http1::Builder::new();
-    builder.half_close(true).title_case_headers(true).max_headers(HEADERS_MAX).max_header_size(HEAD_BYTES_MAX);
-    // Boxed, because the task of an open socket would otherwise keep this much memory.
-    let mut connection =
-        Box::new(builder.serve_connection(TokioIo::new(io), service_fn(|request| Box::pin(respond(request)))));
-    match poll_fn(|context| connection.poll_without_shutdown(context)).await {
-        Err(error) if error.is_parse_too_large() => {
-            log("a request is limited to 16 KiB and 128 headers; send fewer cookies")
-        }
-        Err(error) if error.is_parse() => log("this is not an HTTP request; check ws:// against wss://"),
-        served => served.map_err(io::Error::other)?,
-    }
-    let http1::Parts { io, read_buf, .. } = connection.into_parts();
-    let mut io = io.into_inner();
-
-    if !is_upgraded.get() {
-        io.shutdown().await?;
-        // Closing with unread input would reset the connection, and the client could lose the response.
-        timeout(LINGER, tokio::io::copy(&mut io.take(4 * HEAD_BYTES_MAX as u64), &mut tokio::io::sink())).await??;
-        return Ok(None);
-    }
-    if !read_buf.is_empty() {
-        // The client sent frames without waiting for the response, so put those bytes back in front of the stream.
-        let (reader, writer) = tokio::io::split(io);
-        io = Box::new(tokio::io::join(Cursor::new(read_buf.to_vec()).chain(reader), writer));
-    }
-    Ok(Some(io))
+pub(super) struct Request {
+    /// The request path, without the query string.
+    pub(super) path: String,
+    pub(super) is_http_1_1: bool,
+    headers: Vec<(String, String)>,
+    /// Bytes that were read past the end of the HTTP request.
+    pub(super) rest: Vec<u8>,
 }
 
-/// Returns a plain text response that closes the connection.
-pub(super) fn text(status: StatusCode, text: &str) -> Response {
-    let response = hyper::Response::builder().status(status).header("connection", "close");
-    let response = match status {
-        StatusCode::METHOD_NOT_ALLOWED => response.header("allow", "GET"),
-        StatusCode::UPGRADE_REQUIRED => response.header("upgrade", "websocket").header("sec-websocket-version", "13"),
-        StatusCode::SERVICE_UNAVAILABLE => response.header("retry-after", "1"),
-        _ => response,
+impl Request {
+    /// Reads and parses an HTTP request. The outer error means that the connection failed or closed, and the inner
+    /// error that the request is rejected.
+    pub(super) async fn read(io: &mut dyn Io) -> io::Result<Result<Self, Refusal>> {
+        let mut head = Vec::new();
+        while head.len() < HEAD_BYTES_MAX {
+            let known = head.len();
+            head.resize(HEAD_BYTES_MAX.min(known + READ_BYTES), 0);
+            match io.read(&mut head[known..]).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                read => head.truncate(known + read),
+            }
+
+            // Only parse once the request is complete. Otherwise a request that arrives byte by byte would take
+            // quadratic time.
+            let mut latest = head[known.saturating_sub(2)..].windows(3);
+            let is_complete = latest.any(|bytes| bytes == b"\n\r\n" || bytes.ends_with(b"\n\n"));
+            let is_binary = !head[0].is_ascii_alphabetic();
+            if is_complete || is_binary {
+                return Ok(Self::parse(&head));
+            }
+        }
+        Ok(Err(TOO_LARGE))
+    }
+
+    fn parse(head: &[u8]) -> Result<Self, Refusal> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut parsed = httparse::Request::new(&mut headers);
+        let length = match parsed.parse(head) {
+            Ok(httparse::Status::Complete(length)) => length,
+            Err(httparse::Error::TooManyHeaders) => return Err(TOO_LARGE),
+            _ => return Err(MALFORMED),
+        };
+        if parsed.method != Some("GET") {
+            return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, "this port takes only GET"));
+        }
+
+        let headers = parsed.headers.iter();
+        let request = Self {
+            path: parsed.path.and_then(|target| target.split('?').next()).unwrap_or_default().to_owned(),
+            is_http_1_1: parsed.version == Some(1),
+            headers: headers.map(|header| (header.name.into(), String::from_utf8_lossy(header.value).into())).collect(),
+            rest: head[length..].to_vec(),
+        };
+
+        let has_length = request.values("content-length").iter().any(|length| *length != "0");
+        if has_length || !request.values("transfer-encoding").is_empty() {
+            return Err(Refusal(StatusCode::BAD_REQUEST, "send the request without a body"));
+        }
+        Ok(request)
+    }
+
+    /// Returns the values of all headers named `wanted`, ignoring case.
+    pub(super) fn values(&self, wanted: &str) -> Vec<&str> {
+        let named = self.headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+        named.map(|(_, value)| value.as_str()).collect()
+    }
+
+    /// Returns the items of all comma-separated headers named `name`.
+    pub(super) fn items(&self, name: &str) -> Vec<&str> {
+        self.values(name).into_iter().flat_map(|value| value.split(',')).map(str::trim).collect()
+    }
+}
+
+/// Sends a plain text HTTP response and closes the connection.
+pub(super) async fn respond(io: &mut dyn Io, status: StatusCode, text: &str) -> io::Result<()> {
+    let advice = match status {
+        StatusCode::METHOD_NOT_ALLOWED => "Allow: GET\r\n",
+        StatusCode::UPGRADE_REQUIRED => "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n",
+        StatusCode::SERVICE_UNAVAILABLE => "Retry-After: 1\r\n",
+        _ => "",
     };
-    response
-        .header("content-type", "text/plain; charset=utf-8")
-        .body(format!("{text}\n"))
-        .expect("the headers are valid")
+    let length = text.len() + 1;
+    let response = format!(
+        "HTTP/1.1 {status}\r\n{advice}Connection: close\r\nContent-Type: text/plain; charset=utf-8\r\n\
+         Content-Length: {length}\r\n\r\n{text}\n"
+    );
+    io.write_all(response.as_bytes()).await?;
+    io.shutdown().await?;
+
+    // Closing with unread input would reset the connection, and the client could lose the response.
+    let mut unread = io.take(4 * HEAD_BYTES_MAX as u64);
+    timeout(LINGER, tokio::io::copy(&mut unread, &mut tokio::io::sink())).await??;
+    Ok(())
 }

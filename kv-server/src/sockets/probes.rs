@@ -1,16 +1,17 @@
 //! The socket server's HTTP port, which serves `/health`, `/ready` and `/metrics`. It only exposes counts, and has no
 //! TLS or authentication.
 
-use std::{collections::VecDeque, convert::Infallible, time::Duration};
+use std::{collections::VecDeque, convert::Infallible, io, time::Duration};
 
 use axum::http::StatusCode;
 use tokio::{
+    net::TcpStream,
     task::{AbortHandle, spawn_blocking, spawn_local, yield_now},
     time::timeout,
 };
 
 use super::{
-    http::{self, Refusal, Request, Response},
+    http::{Refusal, Request, respond},
     listener::Listener,
     replacement::REPLACED,
     service::Service,
@@ -36,33 +37,30 @@ pub(super) async fn serve(listener: Listener, service: Service) -> Infallible {
             oldest.abort();
         }
 
-        let service = service.clone();
-        let served = async move {
-            http::serve(Box::new(stream), &|_| {}, async |request| answer(request, &service).await).await.is_ok()
-        };
-        open.push_back(spawn_local(timeout(CONNECTION_TIMEOUT, served)).abort_handle());
+        open.push_back(spawn_local(timeout(CONNECTION_TIMEOUT, answer(stream, service.clone()))).abort_handle());
         // Yield so that a burst of connections doesn't evict those whose tasks haven't run yet.
         yield_now().await;
     }
 }
 
-async fn answer(request: &Request, service: &Service) -> Result<Response, Refusal> {
-    match request.uri().path() {
-        "/health" | "/ready" if service.is_cluster_replaced.get() => {
-            Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, REPLACED))
-        }
-        "/health" => Ok(http::text(StatusCode::OK, "alive")),
-        "/ready" if service.is_ready() => Ok(http::text(StatusCode::OK, "ready")),
-        "/ready" => Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, NOT_READY)),
-        "/metrics" => {
+async fn answer(mut stream: TcpStream, service: Service) -> io::Result<()> {
+    let request = Request::read(&mut stream).await?;
+    let metrics;
+    let (status, text) = match request.as_ref().map(|request| request.path.as_str()) {
+        Ok("/health" | "/ready") if service.is_cluster_replaced.get() => (StatusCode::SERVICE_UNAVAILABLE, REPLACED),
+        Ok("/health") => (StatusCode::OK, "alive"),
+        Ok("/ready") if service.is_ready() => (StatusCode::OK, "ready"),
+        Ok("/ready") => (StatusCode::SERVICE_UNAVAILABLE, NOT_READY),
+        Ok("/metrics") => {
             // Counting open files is slow on older kernels, so render on a blocking thread.
-            let samples = samples(service);
-            let metrics = spawn_blocking(move || text_with(&samples)).await;
-            let metrics = metrics.map_err(|_| Refusal(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping"))?;
-            Ok(http::text(StatusCode::OK, metrics.trim_end()))
+            let samples = samples(&service);
+            metrics = spawn_blocking(move || text_with(&samples)).await?;
+            (StatusCode::OK, metrics.trim_end())
         }
-        _ => Err(Refusal(StatusCode::NOT_FOUND, "this port has /health, /ready and /metrics")),
-    }
+        Ok(_) => (StatusCode::NOT_FOUND, "this port has /health, /ready and /metrics"),
+        Err(&Refusal(status, reason)) => (status, reason),
+    };
+    respond(&mut stream, status, text).await
 }
 
 fn samples(service: &Service) -> Vec<Sample> {

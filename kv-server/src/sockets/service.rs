@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    http,
+    http::{Request, respond},
     hub::{AdmittedSocket, Hub, Statistics},
     limits::Limits,
     session::{self, connection::Io},
@@ -115,8 +115,9 @@ impl Service {
     }
 
     async fn refuse(&self, io: Box<dyn Io>, reason: &str) -> io::Result<()> {
-        let refuse = async |_: &_| Ok(http::text(StatusCode::SERVICE_UNAVAILABLE, reason));
-        http::serve(self.encrypt(io).await?, &|_| {}, refuse).await.map(drop)
+        let mut io = self.encrypt(io).await?;
+        let _any_request = Request::read(&mut *io).await?;
+        respond(&mut *io, StatusCode::SERVICE_UNAVAILABLE, reason).await
     }
 
     async fn encrypt(&self, io: Box<dyn Io>) -> io::Result<Box<dyn Io>> {

@@ -1,15 +1,16 @@
 //! The WebSocket opening handshake (RFC 6455). The implementation in `tokio-websockets` isn't used because it doesn't
 //! limit the request size.
 
-use std::{cell::Cell, io};
+use std::io::{self, Cursor};
 
-use axum::http::{StatusCode, Version};
+use axum::http::StatusCode;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kv_common::text::pasted;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    http::{self, Refusal, Request, Response},
+    http::{Refusal, Request, respond},
     session::connection::Io,
 };
 use crate::config::sites::origin;
@@ -52,48 +53,58 @@ pub(super) struct Upgraded {
 }
 
 /// Reads the HTTP upgrade request and responds to it. If the request is rejected, the reason is also passed to `log`.
-pub(super) async fn upgrade(io: Box<dyn Io>, origins: &Origins, log: &dyn Fn(&str)) -> io::Result<Upgraded> {
-    let has_origin = Cell::new(false);
-    let handle = async |request: &Request| {
-        has_origin.set(request.headers().contains_key("origin"));
-        accept(request, origins)
+pub(super) async fn upgrade(mut io: Box<dyn Io>, origins: &Origins, log: &dyn Fn(&str)) -> io::Result<Upgraded> {
+    let request = Request::read(&mut *io).await?;
+    let (response, request) = match request.and_then(|request| Ok((accept(&request, origins)?, request))) {
+        Ok(accepted) => accepted,
+        Err(Refusal(status, reason)) => {
+            log(reason);
+            respond(&mut *io, status, reason).await?;
+            return Err(io::Error::other(reason));
+        }
     };
-    let io = http::serve(io, log, handle).await?.ok_or(io::ErrorKind::ConnectionRefused)?;
-    Ok(Upgraded { io, has_origin: has_origin.get() })
+    io.write_all(response.as_bytes()).await?;
+    io.flush().await?;
+
+    let has_origin = !request.values("origin").is_empty();
+    if !request.rest.is_empty() {
+        // The client sent frames without waiting for the response, so put those bytes back in front of the stream.
+        let (reader, writer) = tokio::io::split(io);
+        io = Box::new(tokio::io::join(Cursor::new(request.rest).chain(reader), writer));
+    }
+    Ok(Upgraded { io, has_origin })
 }
 
 /// Validates a WebSocket upgrade request, and returns the HTTP response that accepts it.
-fn accept(request: &Request, origins: &Origins) -> Result<Response, Refusal> {
-    let values =
-        |name| Vec::from_iter(request.headers().get_all(name).iter().map(|value| value.to_str().unwrap_or("")));
-    let items = |name| values(name).into_iter().flat_map(|value| value.split(',')).map(str::trim);
-    let lists = |name, wanted| items(name).any(|item| item.eq_ignore_ascii_case(wanted));
+fn accept(request: &Request, origins: &Origins) -> Result<String, Refusal> {
+    let lists = |name, wanted| request.items(name).iter().any(|item| item.eq_ignore_ascii_case(wanted));
     if !lists("connection", "upgrade") || !lists("upgrade", "websocket") {
         let reason = "this port serves only WebSockets; a proxy must pass on the headers Upgrade and Connection";
         return Err(Refusal(StatusCode::UPGRADE_REQUIRED, reason));
     }
-    if values("sec-websocket-version") != ["13"] {
+    if request.values("sec-websocket-version") != ["13"] {
         return Err(Refusal(StatusCode::UPGRADE_REQUIRED, "use version 13 of WebSocket"));
     }
-    if request.version() != Version::HTTP_11 || values("host").len() != 1 {
+    if !request.is_http_1_1 || request.values("host").len() != 1 {
         return Err(Refusal(StatusCode::BAD_REQUEST, "use HTTP/1.1, with one Host header"));
     }
-    let key = match values("sec-websocket-key")[..] {
+    let key = match request.values("sec-websocket-key")[..] {
         [key] if STANDARD.decode(key).is_ok_and(|bytes| bytes.len() == KEY_BYTES) => key,
         _ => return Err(Refusal(StatusCode::BAD_REQUEST, "send one Sec-WebSocket-Key, of 16 bytes in Base64")),
     };
 
-    match values("origin")[..] {
+    match request.values("origin")[..] {
         [] => {}
         [origin] if origins.contains(origin) => {}
         _ => return Err(Refusal(StatusCode::FORBIDDEN, "the page's origin is not allowed; list it in --origins")),
     }
-    if !items("sec-websocket-protocol").any(|item| item == SUBPROTOCOL) {
+    if !request.items("sec-websocket-protocol").contains(&SUBPROTOCOL) {
         return Err(Refusal(StatusCode::BAD_REQUEST, "ask for the subprotocol kv.v1"));
     }
 
     let accept_key = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{KEY_SUFFIX}").as_bytes()));
-    let response = hyper::Response::builder().status(StatusCode::SWITCHING_PROTOCOLS).header("connection", "Upgrade");
-    let response = response.header("upgrade", "websocket").header("sec-websocket-protocol", SUBPROTOCOL);
-    Ok(response.header("sec-websocket-accept", accept_key).body(String::new()).expect("the headers are valid"))
+    Ok(format!(
+        "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+         Sec-WebSocket-Accept: {accept_key}\r\nSec-WebSocket-Protocol: {SUBPROTOCOL}\r\n\r\n"
+    ))
 }
