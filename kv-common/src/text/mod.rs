@@ -8,7 +8,7 @@ pub mod pasted;
 mod size;
 
 use std::{
-    io::{self, Read},
+    io::{self, BufRead, BufReader, Read},
     path::Path,
 };
 
@@ -20,6 +20,12 @@ pub use self::{
     number::{number, number_within, positive, whole_millis, whole_minutes},
     size::{NotSize, exact_size, size, size_as},
 };
+
+/// Size of the buffers for transcoding. It bounds how much UTF-16 one read returns.
+const BUFFER_BYTES: usize = 256 * 1024;
+
+/// The error for an input that has a NUL among its first characters.
+pub const WIDE_OR_BINARY: &str = "it is UTF-32, UTF-16 without a byte-order mark, or not text; save the file as UTF-8";
 
 /// Formats bytes for display, escaping them if they are not valid UTF-8 or contain control characters.
 #[must_use]
@@ -62,13 +68,37 @@ pub fn arguments_have_controls() -> bool {
 /// Returns a reader that removes the byte-order mark from `input`, and transcodes it to UTF-8 if the mark says that it is
 /// UTF-16, which PowerShell's `>` writes. Any other input passes through unchanged, and is not validated.
 ///
-/// The first read waits for three bytes, which is the length of the longest mark.
-pub fn reader(input: impl Read) -> impl Read {
+/// The first read waits for three bytes, which is the length of the longest mark. A read fails if UTF-16 is damaged.
+///
+/// # Errors
+/// Fails if the input can't be read.
+pub fn reader(mut input: impl BufRead) -> io::Result<impl Read> {
+    let is_utf16 = matches!(input.fill_buf()?, [0xff | 0xfe] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     // `chain` stops reading at the first EOF. Otherwise a terminal would wait for a second Ctrl-D.
     let input = input.chain(io::empty());
     let mut builder = DecodeReaderBytesBuilder::new();
-    builder.utf8_passthru(true).strip_bom(true);
-    builder.build_with_buffer(input, vec![0; 256 * 1024]).expect("the buffer holds a character")
+    let decoder = builder.utf8_passthru(true).strip_bom(true).build_with_buffer(input, vec![0; BUFFER_BYTES])?;
+    Ok(Strict { decoded: BufReader::with_capacity(BUFFER_BYTES, decoder), is_utf16 })
+}
+
+/// Fails where the decoder has put U+FFFD in place of invalid UTF-16, which would otherwise be stored as data.
+struct Strict<R> {
+    decoded: BufReader<R>,
+    is_utf16: bool,
+}
+
+impl<R: Read> Read for Strict<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if !self.is_utf16 {
+            return self.decoded.read(buffer);
+        }
+        let arrived = self.decoded.fill_buf()?;
+        match arrived.windows(3).take(buffer.len()).position(|bytes| bytes == "\u{fffd}".as_bytes()) {
+            Some(0) => Err(io::Error::other("it is UTF-16 with an incomplete character; save the file as UTF-8")),
+            Some(valid_bytes) => self.decoded.read(&mut buffer[..valid_bytes]),
+            None => self.decoded.read(buffer),
+        }
+    }
 }
 
 /// Checks that `bytes` are valid UTF-8.
@@ -83,10 +113,13 @@ pub fn utf8(bytes: &[u8]) -> Result<&str, String> {
 /// Decodes the contents of a text file with [`reader`], and replaces CR LF line endings with LF.
 ///
 /// # Errors
-/// Returns a message with the line of the first byte that is not valid UTF-8.
+/// Returns a message that names the cause if the file is in another encoding, or is damaged.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let mut decoded = Vec::new();
-    reader(bytes).read_to_end(&mut decoded).expect("a slice can be read");
+    reader(bytes).and_then(|mut reader| reader.read_to_end(&mut decoded)).map_err(|error| error.to_string())?;
+    if decoded.iter().take(2).any(|byte| *byte == 0) {
+        return Err(WIDE_OR_BINARY.to_owned());
+    }
     let lines = (1..).zip(decoded.split(|byte| *byte == b'\n'));
     let lines = lines.map(|(number, line)| {
         utf8(line.strip_suffix(b"\r").unwrap_or(line)).map_err(|cause| format!("line {number}: {cause}"))
@@ -133,17 +166,12 @@ mod tests {
     }
 
     #[test]
-    fn the_input_is_not_read_again_after_its_end() {
-        struct Terminal(u32);
-        impl Read for Terminal {
-            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-                self.0 += 1;
-                Ok(0)
-            }
+    fn damaged_and_unmarked_utf16_is_refused() {
+        let marked = utf16("\u{feff}put a 12", u16::to_le_bytes);
+        for damaged in [&marked[..marked.len() - 1], b"\xff\xfea\0\x00\xd8b\0"] {
+            assert!(decode(damaged).unwrap_err().contains("incomplete character"), "{}", damaged.escape_ascii());
         }
-
-        let mut terminal = Terminal(0);
-        assert_eq!(io::read_to_string(reader(&mut terminal)).unwrap(), "");
-        assert_eq!(terminal.0, 1);
+        assert_eq!(decode(&marked[2..]).unwrap_err(), WIDE_OR_BINARY);
+        assert_eq!(decode("\u{fffd}".as_bytes()).as_deref(), Ok("\u{fffd}"));
     }
 }

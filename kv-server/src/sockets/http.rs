@@ -1,5 +1,7 @@
 //! Reads and responds to the single HTTP request of a connection, which must be a GET without a body. Callers must
 //! apply a timeout.
+//!
+//! hyper isn't used, because it rejects a malformed or oversized request without a text that says what to change.
 
 use std::{io, time::Duration};
 

@@ -54,7 +54,7 @@ fn binary_lines_keep_their_bytes() {
 #[test]
 fn the_lines_before_a_broken_one_are_published() {
     let cluster = with_topic("--queue --group g");
-    let input = format!("a\n{}\nand more lines\n", "x".repeat(kv_client::VALUE_BYTES_MAX + 1)).into_bytes();
+    let input = [&b"\xff\xfea\0\n\0\x00\xd8"[..], &utf16("\nand more lines\n", u16::to_le_bytes)].concat();
 
     cluster.run(&words("publish t"), &input).fails(2, "--from-line 2 ");
     assert_eq!(cluster.ok("consume t --group g --wait 0"), "a\n");

@@ -172,8 +172,8 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
                 reasons.insert(address, reason.to_owned());
             }
             // An additional member keeps retrying instead, because its failure would also stop the host's serving
-            // members.
-            Err(error) if error.kind() == ErrorKind::Invalid && first.is_none() => {
+            // members. So does a node that its peers take for a member, because it is waiting to replace that member.
+            Err(error) if error.kind() == ErrorKind::Invalid && first.is_none() && !taken_for_member.is_cancelled() => {
                 let sentence = format!("the cluster rejected this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
             }

@@ -30,7 +30,7 @@ pub(crate) enum Input {
 /// read in full first.
 pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, String> {
     let file = File::open(path).map_err(|fault| fault.to_string())?;
-    let mut input = text::reader(file);
+    let mut input = text::reader(BufReader::new(file)).map_err(|fault| fault.to_string())?;
     let mut beginning = Vec::new();
     input.by_ref().take(1 << 20).read_to_end(&mut beginning).map_err(|fault| fault.to_string())?;
     let input = BufReader::with_capacity(1 << 20, beginning.chain(input));

@@ -187,7 +187,7 @@ fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<B
         [] => Box::new(std::io::empty()),
         // `text::reader` waits for three bytes, which would delay a shorter first line until the next one arrives.
         [b'\n'] | [_, b'\n'] => Box::new(file),
-        _ => Box::new(text::reader(file)),
+        _ => Box::new(text::reader(file).map_err(unreadable)?),
     };
     let mut input = BufReader::with_capacity(BUFFER_BYTES, file);
     for skipped in 0..first - 1 {

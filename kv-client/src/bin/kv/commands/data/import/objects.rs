@@ -2,6 +2,8 @@
 //! object is buffered at a time. The splitter tracks only quotes and brackets, and leaves the remaining validation to
 //! the JSON parser.
 //!
+//! `serde_json`'s stream reader isn't used, because it can neither step into an array nor resume after an error.
+//!
 //! An object belongs to the line on which it starts. Errors in skipped lines are ignored, and a truncated line does not
 //! swallow the next one.
 //!
@@ -97,11 +99,11 @@ pub(super) fn open(mut input: impl Read, from_line: u64) -> Result<Objects<impl 
         [0, 0, 0, 0] => {
             "it is not text; instead of an etcd snapshot, import the output of `etcdctl get \"\" --prefix -w json`"
         }
-        [0xff, 0xfe, 0, 0] | [_, 0, ..] | [0, ..] => {
-            "it is UTF-32, UTF-16 without a byte-order mark, or not text; save the file as UTF-8"
-        }
+        [0xff, 0xfe, 0, 0] | [_, 0, ..] | [0, ..] => text::WIDE_OR_BINARY,
         _ => {
-            let text = BufReader::with_capacity(64 * 1024, text::reader(Cursor::new(first).chain(input)));
+            let text =
+                text::reader(Cursor::new(first).chain(BufReader::new(input))).map_err(|error| unreadable(1, &error))?;
+            let text = BufReader::with_capacity(64 * 1024, text);
             return Ok(Objects { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None });
         }
     };
