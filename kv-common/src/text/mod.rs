@@ -22,7 +22,7 @@ pub use self::{
 };
 
 /// Size of the buffers for transcoding. It bounds how much UTF-16 one read returns.
-const BUFFER_BYTES: usize = 256 * 1024;
+const BUFFER_BYTES: usize = 32 * 1024;
 
 /// The error for an input that has a NUL among its first characters.
 pub const WIDE_OR_BINARY: &str = "it is UTF-32, UTF-16 without a byte-order mark, or not text; save the file as UTF-8";
@@ -113,12 +113,14 @@ pub fn utf8(bytes: &[u8]) -> Result<&str, String> {
 /// Decodes the contents of a text file with [`reader`], and replaces CR LF line endings with LF.
 ///
 /// # Errors
-/// Returns a message that names the cause if the file is in another encoding, or is damaged.
+/// Returns a message with the line and the cause if the file is in another encoding, or is damaged.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let mut decoded = Vec::new();
-    reader(bytes).and_then(|mut reader| reader.read_to_end(&mut decoded)).map_err(|error| error.to_string())?;
+    if let Err(error) = reader(bytes).and_then(|mut reader| reader.read_to_end(&mut decoded)) {
+        return Err(format!("line {}: {error}", decoded.split(|byte| *byte == b'\n').count()));
+    }
     if decoded.iter().take(2).any(|byte| *byte == 0) {
-        return Err(WIDE_OR_BINARY.to_owned());
+        return Err(format!("line 1: {WIDE_OR_BINARY}"));
     }
     let lines = (1..).zip(decoded.split(|byte| *byte == b'\n'));
     let lines = lines.map(|(number, line)| {
@@ -171,7 +173,7 @@ mod tests {
         for damaged in [&marked[..marked.len() - 1], b"\xff\xfea\0\x00\xd8b\0"] {
             assert!(decode(damaged).unwrap_err().contains("incomplete character"), "{}", damaged.escape_ascii());
         }
-        assert_eq!(decode(&marked[2..]).unwrap_err(), WIDE_OR_BINARY);
+        assert_eq!(decode(&marked[2..]).unwrap_err(), format!("line 1: {WIDE_OR_BINARY}"));
         assert_eq!(decode("\u{fffd}".as_bytes()).as_deref(), Ok("\u{fffd}"));
     }
 }
