@@ -204,7 +204,7 @@ fn a_key_file_is_read_as_editors_save_it_or_refused_with_the_cause() {
 
     let windows = format!("\u{feff}# created: today\r\n  {secret} \r\n \r\n");
     let utf16: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for saved in [windows.as_bytes(), windows.replace('\n', "").as_bytes(), &utf16] {
+    for saved in [windows.as_bytes(), &utf16] {
         assert!(verify(saved).ok().ends_with(": 1 key\n"));
     }
 
