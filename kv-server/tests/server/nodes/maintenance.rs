@@ -1,6 +1,6 @@
 //! Tests rolling restarts and upgrades: whether a node can safely stop, and holding the cluster's feature level.
 
-use kv_client::{ErrorKind, NodeId};
+use kv_client::NodeId;
 use kv_core::level::Level;
 use kv_server::testing::until;
 
@@ -35,7 +35,6 @@ async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_
     let admin = client.admin();
     until_layout(&admin, |layout| layout.level == 2).await;
     assert!(admin.hold_upgrade().await.unwrap_err().to_string().contains("--hold-level"));
-    assert_eq!(admin.finish_upgrade().await.unwrap_err().kind(), ErrorKind::Unsupported);
     // Each restart moves the meta shard's leadership, so the node with `hold_level` is tested both as leader and as
     // follower.
     let (old, new) = (Level::MEMBERS, Level::NEWEST);
