@@ -14,6 +14,10 @@ from results import cell, median
 
 BENCHMARKS = ROOT / "docs/benchmarks.md"
 
+LOAD_FIGURES = (
+    "p99 of puts goes from {p99 of puts before, ms} to {p99 of puts meanwhile, ms} ms,"
+    " and CPU use from {CPU use before, %} to {CPU use meanwhile, %} %"
+)
 # The rows of docs/benchmarks.md: a label, the part that measures it, and a text with names of figures in braces.
 LARGE_ROWS = [
     ("start after a kill", "start", "serves after {until it serves, s} s"),
@@ -25,17 +29,8 @@ LARGE_ROWS = [
     ("move to a new node", "member", "{MiB per second} MiB/s"),
     ("backup", "backup", "{backup, MiB of data per second} MiB/s"),
     ("restore", "backup", "{restore, MiB of data per second} MiB/s"),
-    (
-        "backup under load",
-        "backup",
-        "p99 of puts goes from {p99 of puts before, ms} to {p99 of puts meanwhile, ms} ms",
-    ),
-    (
-        "split under load",
-        "busy-split",
-        "takes {until both shards serve, s} s; p99 of puts goes from {p99 of puts before, ms} to"
-        " {p99 of puts meanwhile, ms} ms",
-    ),
+    ("backup under load", "backup", LOAD_FIGURES),
+    ("split under load", "busy-split", "takes {until both shards serve, s} s; " + LOAD_FIGURES),
 ]
 SIZE_ROWS = {
     "cities": "cities as JSON",
