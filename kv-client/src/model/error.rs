@@ -10,7 +10,7 @@ use kv_core::{command::RejectedWrite, counter::IncrementError, error::Error as C
 use super::types::{Entry, Revision};
 
 /// The start of the message with which a node rejects an operation that its version doesn't have.
-const UNKNOWN_OPERATION: &str = "an unknown operation";
+pub(crate) const UNKNOWN_OPERATION: &str = "an unknown operation";
 
 /// The result of a client call.
 pub type Result<T> = std::result::Result<T, Error>;

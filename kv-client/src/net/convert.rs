@@ -25,6 +25,7 @@ use kv_proto::{
 use prost::Message;
 
 use crate::model::{
+    error::UNKNOWN_OPERATION,
     operation::{Answer, KeyRead, Operation, Write},
     types::{Consistency, Durability, Entry, Fate, Previous, Read, Receipt},
 };
@@ -180,7 +181,7 @@ fn items_in(request: &v1::ExecuteRequest) -> usize {
 pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> Result<Answer, CoreError> {
     use v1::result::Result as Wire;
     let answer = match (result.ok_or_else(mismatch)?, asked) {
-        (Wire::Error(detail), _) => return Err(error_from_wire(detail)),
+        (Wire::Error(detail), _) => return Err(explain_missing_bounds(error_from_wire(detail))),
         (Wire::Get(response), Operation::Get { read: KeyRead::Entry, .. }) => Some(Answer::Read(Read {
             entry: response.entry.map(entry),
             revision: Revision(response.revision),
@@ -227,6 +228,15 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
         ) => None,
     };
     answer.ok_or_else(mismatch)
+}
+
+/// Recognizes the response of a node that predates bounds. A bounded increment has its key in a new field, so that such
+/// a node rejects the request instead of ignoring the bounds. The client itself never sends an empty key.
+fn explain_missing_bounds(error: CoreError) -> CoreError {
+    if error.kind() == CoreKind::Invalid && error.message().starts_with("the key is empty") {
+        return CoreError::invalid(UNKNOWN_OPERATION).with_outcome(error.outcome());
+    }
+    error
 }
 
 /// Converts a watch response into its update and the token for resuming after that update.
@@ -345,7 +355,10 @@ pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
 
 #[cfg(test)]
 mod tests {
+    use kv_core::types::Key;
+
     use super::*;
+    use crate::{Error, ErrorKind};
 
     #[test]
     fn the_size_estimate_counts_keys_that_keep_their_ttl() {
@@ -353,5 +366,23 @@ mod tests {
         let request = v1::TransactRequest { mutations: vec![mutation; 128], ..v1::TransactRequest::default() };
         let bytes = request.encoded_len();
         assert!(estimated_bytes(&v1::op::Operation::Transact(request)) >= bytes);
+    }
+
+    #[test]
+    fn a_node_that_finds_no_key_in_a_bounded_increment_needs_an_upgrade() {
+        let bounds = kv_core::counter::Bounds::new(Some(0), None).unwrap();
+        let asked = Operation::Write(Write {
+            key: Key::new("stock").unwrap(),
+            action: Action::Increment(-1, None, bounds),
+            condition: Condition::Always,
+            return_previous: false,
+            durability: None,
+        });
+        let v1::op::Operation::Increment(request) = operation(&asked, None) else { panic!("not an increment") };
+        let rejection = kv_proto::convert::error_to_wire(&Key::new(request.key).unwrap_err());
+
+        let error = Error::from(answer(&asked, Some(v1::result::Result::Error(rejection))).unwrap_err());
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        assert!(error.to_string().contains("upgrade"), "{error}");
     }
 }
