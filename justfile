@@ -169,7 +169,7 @@ chaos-each secs="120" seed="1":
 mutants:
     @cargo run -q -p kv-sim -- --mutants
 
-# Writes the tables of docs/reliability.md and tests/records/README.md anew, from the files in tests/records.
+# Regenerates the tables of docs/reliability.md and tests/records/README.md from the files in tests/records.
 reliability:
     .ci/long --table
     KV_REGENERATE=1 cargo test --workspace --test system reliability::
