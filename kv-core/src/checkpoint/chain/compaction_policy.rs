@@ -81,8 +81,8 @@ const FULL_DISK_PERCENT: u64 = 5;
 /// about half of this amount accumulates during the move.
 const PINNED_PERCENT: u64 = 200;
 /// Controls how quickly an overdue major compaction gains priority over checkpoint writes, with which it shares a
-/// thread. Each time the obsolete data grows by this many percentage points beyond [`OBSOLETE_PERCENT`], the compaction
-/// gets one more step of work for each step of a checkpoint write.
+/// thread. Each time the obsolete data grows by this many percentage points beyond its allowance, the compaction gets
+/// one more step of work for each step of a checkpoint write.
 ///
 /// Slower checkpoints let the memtables fill up, which gradually throttles clients. Giving the compaction full priority
 /// immediately would nearly stall a shard whose compaction is only slightly late.
@@ -210,6 +210,7 @@ impl CompactionThresholds {
         let busy_factor = if allowed.is_busy { allowed.factor } else { 1 };
         let deferral = busy_factor.max(if is_compressed { COMPRESSED_DEFERRAL_FACTOR } else { 1 });
 
+        let is_splitting = !replica_files.footer.header.offshoots.is_empty();
         let is_due = if pin.is_some() {
             // Overriding the pin forces a receiver to fetch the new base, or a split to copy it. Still, neither may be
             // allowed to fill the disk.
@@ -235,8 +236,7 @@ impl CompactionThresholds {
 
             // Use a much higher threshold between a split and the drop of the child's records, since the drop causes a
             // major compaction anyway.
-            let percent =
-                if replica_files.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 };
+            let percent = if is_splitting { 100 } else { OBSOLETE_PERCENT.start + spread };
             let frees_enough = match compressing {
                 CompressionState::AtRest { free_bytes } if is_compressed => {
                     frees(percent) || frees_enough_disk_space(confirmed, live, percent, free_bytes)
@@ -264,10 +264,13 @@ impl CompactionThresholds {
 
         // The further the obsolete data is past the compaction threshold, the more checkpoints are throttled. A few MiB
         // are no risk to the disk, however small the state is. The deferral factor also applies at rest. Otherwise a
-        // pause in writes would make a compaction overdue that wasn't even due before.
+        // pause in writes would make a compaction overdue that wasn't even due before. For the same reason, the data
+        // that accumulated while a split pinned the files doesn't make a compaction overdue.
         let percent =
             if obsolete > 4 * MAJOR_COMPACTION_BYTES_MIN { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
-        let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * deferral.max(allowed.factor));
+        let usual_percent = OBSOLETE_PERCENT.end * deferral.max(allowed.factor);
+        let follows_split = pin.is_none() && (is_splitting || dropped > 0);
+        let late_percent = percent.saturating_sub(if follows_split { PINNED_PERCENT } else { usual_percent });
         let urgency = (late_percent / URGENCY_STEP_PERCENT).min(URGENCY_MAX) as u32;
         DueCompactions {
             urgency: if base.is_some() { urgency } else { 0 },
@@ -536,6 +539,21 @@ mod tests {
         let due = |pin| model.due(pin, DiskState::Ample, CompressionState::Off);
         assert_eq!(due(None), DueCompactions { long: Some(0..2), ..DueCompactions::default() });
         assert_eq!(due(Some(LogIndex(2))), DueCompactions::default());
+    }
+
+    #[test]
+    fn overwrites_during_a_split_do_not_throttle_checkpoints_afterwards() {
+        let urgency = |overwritten_mib| {
+            let mut model = Model::of(1_000 * MIB);
+            model.live_bytes = 500 * MIB;
+            model.known.confirmed = LogIndex(2);
+            let delta = model.file(LogIndex(2), overwritten_mib * MIB);
+            model.known.files.push(ChainFile { dropped_children: 1, dropped_bytes: 500 * MIB, ..delta });
+            let due = model.due(None, DiskState::Ample, CompressionState::Off);
+            assert_eq!(due.long, Some(0..2));
+            due.urgency
+        };
+        assert_eq!([800, 2_000, 2_300].map(urgency), [0, 0, 10]);
     }
 
     #[test]
