@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use kv_client::{
     Client, ErrorKind,
     import::{Import, ImportOptions},
-    testing::MemoryKv,
+    testing::{Failure, MemoryKv},
     topics::{Delivery, Message, Received, Start, Subscriber, Topic, TopicOptions, Verdict, WhenFull},
 };
 use kv_core::level::Level;
@@ -110,6 +110,65 @@ async fn replace_the_group(topic: &Topic, waiting: &[u64]) {
 async fn retried_messages_reach_a_subscriber_and_a_new_group() {
     let (topic, waiting) = queue_with_scattered_retries(&MemoryKv::new().client(), "jobs").await;
     replace_the_group(&topic, &waiting).await;
+}
+
+async fn topic_with_long_backlog(client: &Client) -> Topic {
+    let topic = create(client, "news", TopicOptions::default()).await;
+    for _ in 0..35 {
+        topic.publish_batch(["item"; 100]).await.unwrap();
+    }
+    topic
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscriber_reads_a_long_backlog_even_if_every_scan_fails() {
+    let store = MemoryKv::new();
+    let topic = topic_with_long_backlog(&store.client()).await;
+    store.fail(Failure::new(ErrorKind::Overloaded).scans().always());
+
+    let mut subscriber = topic.subscribe().from(Start::Oldest).await.unwrap();
+    for offset in 0..3_500 {
+        let message = match subscriber.next().await.unwrap() {
+            Ok(Received::Message(message)) => message,
+            other => {
+                assert_eq!(other.unwrap_err().kind(), ErrorKind::Overloaded);
+                message(&mut subscriber).await
+            }
+        };
+        assert_eq!(message.offset, offset);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscriber_scans_a_long_backlog_and_reports_its_missing_messages() {
+    let store = MemoryKv::new();
+    let client = store.client();
+    let topic = topic_with_long_backlog(&client).await;
+    let stored = client.scan_prefix("topics/news/{news/0}m/").await.unwrap();
+
+    // Messages are missing at the start of the first scan, and in the middle and at the end of later ones.
+    let missing: Vec<_> = [128, 500].into_iter().chain(1_000..2_000).collect();
+    for offset in &missing {
+        client.delete(&stored[*offset].key).await.unwrap();
+    }
+    client.put([&stored[200].key[..], b"0"].concat(), "not a message").await.unwrap();
+    store.fail(Failure::new(ErrorKind::Internal).gets().key(&stored[300].key).always());
+
+    let mut subscriber = topic.subscribe().from(Start::Oldest).await.unwrap();
+    let (mut next, mut dropped) = (0, Vec::new());
+    while next < stored.len() {
+        match received(&mut subscriber).await {
+            Received::Message(message) => {
+                assert_eq!((message.offset, &message.value[..]), (next as u64, &b"item"[..]));
+                next += 1;
+            }
+            Received::Dropped { count, .. } => {
+                dropped.extend(next..next + count as usize);
+                next += count as usize;
+            }
+        }
+    }
+    assert_eq!(dropped, missing);
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ pub(super) const CONCURRENT_REQUESTS_MAX: usize = 64;
 const READ_AHEAD_PAGES_MAX: usize = 8;
 /// A scan doubles its read-ahead after each round of requests that takes less than this time. After a slower round, for
 /// example under a user's rate limit, it returns to one page, so that its requests keep meeting their deadline.
-const FAST_ROUND: Duration = Duration::from_millis(100);
+pub(crate) const FAST_ROUND: Duration = Duration::from_millis(100);
 
 /// A range scan request, created by [`Client::scan`](crate::Client::scan).
 #[derive(Clone, Debug)]

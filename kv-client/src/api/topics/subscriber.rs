@@ -22,10 +22,12 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use kv_core::{
+    scan::PAGE_ENTRIES_MAX,
     topic::{Awaited, Cursor, Extra, Head, Partition},
-    types::Entry,
+    types::{Entry, Value},
 };
 use kv_proto::convert::message_from_value;
+use tokio::time::Instant;
 
 use super::{
     BATCH_MAX, CONCURRENT_HEADS_MAX, CONCURRENT_READS_MAX, Message, Position, Start, Topic, invalid,
@@ -34,7 +36,7 @@ use super::{
     scheduler::{BatchReader, PartitionScheduler},
 };
 use crate::{
-    api::operations::Call,
+    api::operations::{Call, scan::FAST_ROUND},
     model::error::{Error, ErrorKind, Result},
 };
 
@@ -98,7 +100,8 @@ impl Subscribe {
                 vec![Cursor::default(); count]
             }
         };
-        let mut reads = PartitionReader { topic, layout, cursors, scheduler: PartitionScheduler::default() };
+        let mut reads =
+            PartitionReader { topic, layout, cursors, scheduler: PartitionScheduler::default(), count_max: BATCH_MAX };
         let starts: Vec<_> = (0..count).map(|number| reads.start_in(number, &self.start)).collect();
         let starts: Vec<_> = stream::iter(starts).buffered(CONCURRENT_HEADS_MAX).try_collect().await?;
         let end = starts.iter().map(|(_, stored)| stored.end).max().unwrap_or(0);
@@ -132,6 +135,9 @@ struct PartitionReader {
     layout: Arc<Layout>,
     cursors: Vec<Cursor>,
     scheduler: PartitionScheduler,
+    /// Maximum number of messages in the next batch. As with a scan's read-ahead, it only grows while batches are fast,
+    /// so that they keep meeting their deadline under a user's rate limit.
+    count_max: usize,
 }
 
 /// The offsets of the next stored messages in a partition.
@@ -150,10 +156,15 @@ impl BatchReader for PartitionReader {
 
     async fn read(&mut self) -> Result<Vec<Item>> {
         let number = self.scheduler.next().await?;
+        let began = Instant::now();
         let batch = match self.scheduler.take_prefetched(number) {
             Some(messages) => Ok(self.batch_of(number, &messages)),
             None => self.batch(number).await,
         };
+        let fast_count =
+            batch.as_ref().ok().filter(|_| began.elapsed() < FAST_ROUND).map_or(0, |(items, _)| items.len());
+        self.count_max = (2 * fast_count).clamp(BATCH_MAX, PAGE_ENTRIES_MAX);
+
         if let Some((_, cursor)) = batch.as_ref().ok().and_then(|(items, _)| items.last()) {
             self.cursors[number] = *cursor;
         }
@@ -270,16 +281,30 @@ impl PartitionReader {
         let mut next = self.cursors[number].next;
         let head = topic.head(partition, self.layout.id).await?;
 
+        // A long backlog without gaps is read with a scan, which is far cheaper than a get for each message. A
+        // subscriber inside a node never scans, because the node only limits the memory of its gets.
+        let read_ahead_bytes = topic.client().backend.read_ahead_bytes();
+        let is_long = head.stored.from(next).nth(self.count_max) == Some(next.saturating_add(self.count_max as u64));
+        let count_max = if is_long && read_ahead_bytes == u64::MAX { self.count_max } else { BATCH_MAX };
+
         // The average message size determines how many messages fit in a batch. One extra offset shows where the next
         // batch starts.
-        let stored = self.stored_from(partition, &head, next, BATCH_MAX + 1).await?;
+        let stored = self.stored_from(partition, &head, next, count_max + 1).await?;
         let average = head.bytes / (head.stored.count() + stored.outside_head).max(1);
-        let batch_bytes = topic.client().backend.read_ahead_bytes().clamp(1, BATCH_BYTES);
-        let count = (batch_bytes / average.max(1)).clamp(1, BATCH_MAX as u64);
-        let offsets: Vec<_> = stored.offsets.iter().copied().take(count as usize).collect();
-        let read =
-            |offset| async move { Ok::<_, Error>((offset, topic.read(&partition.message(offset), None).await?)) };
-        let mut entries = stream::iter(offsets).map(read).buffered(CONCURRENT_READS_MAX);
+        let batch_bytes = read_ahead_bytes.clamp(1, BATCH_BYTES);
+        let count = (batch_bytes / average.max(1)).clamp(1, count_max as u64);
+        let mut entries = if count > BATCH_MAX as u64 {
+            // The scan omits missing messages, so a final item without an entry marks the end of the batch.
+            let messages = topic.scan(partition, next..next + count).stream().try_filter_map(async |found| {
+                let entry = Entry { revision: found.revision, value: Value::new(found.value)? };
+                Ok(Partition::of_message(&found.key).map(|(_, offset)| (offset, Some(entry))))
+            });
+            messages.chain(stream::iter([Ok((next + count - 1, None))])).boxed()
+        } else {
+            let offsets: Vec<_> = stored.offsets.iter().copied().take(count as usize).collect();
+            let read = |offset| async move { Ok((offset, topic.read(&partition.message(offset), None).await?)) };
+            stream::iter(offsets).map(read).buffered(CONCURRENT_READS_MAX).boxed()
+        };
         let mut items = Vec::new();
 
         let dropped = |from: u64, next: u64| {
