@@ -99,13 +99,14 @@ pictures *args:
     cargo build --release -p kv-server -p kv-client
     KV_PROGRAMS=target/release PYTHONPATH=tests/bench/scripts target/python/bin/python -B tests/observe/pictures.py "$@"
 
-# The CPU of the Python package beside redis-py and grpcio, and of Celery and limits beside Valkey. Needs valkey-server.
+# Compares the Python package with redis-py and grpcio, and Celery and limits on kv and on Valkey. Needs valkey-server.
 python:
     .ci/python
     cargo build --profile dist -p kv-server -p kv-client
     cargo build --profile dist -p kv-python
     target/python/bin/python kv-client/python/develop.py target/dist/libkv_python.so
     target/python/bin/python -B tests/bench/scripts/python_cost.py
+    target/python/bin/python -B tests/bench/scripts/python_features.py
 
 # What snapshots cost their readers and the writers: `just snapshots`, or `just snapshots --rows shards scan`.
 snapshots *args:
