@@ -10,7 +10,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}-nodes
   replicas: {{ int .Values.replicas }}
-  # No founder is ready before all three run.
+  # No initial node is ready before all three run.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "kv.nodeLabels" . | nindent 6 }}

@@ -90,7 +90,7 @@ impl IdentityFile {
         reader.finish()?;
         let named = |record: &BootstrapRecord| record.member(node).is_some_and(|own| own.incarnation == incarnation);
         if !record.as_ref().is_none_or(named) {
-            return Err(CodecError("a founding record that names this node"));
+            return Err(CodecError("a bootstrap record that names this node"));
         }
         Ok(Self { node, incarnation, lowest, record })
     }

@@ -115,7 +115,7 @@ impl BootstrapMessage {
     pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != FORMAT {
-            return Err(CodecError("a founding message of format 1"));
+            return Err(CodecError("a bootstrap message of format 1"));
         }
 
         let message = match reader.u8()? {
@@ -131,7 +131,7 @@ impl BootstrapMessage {
                 };
                 Self::Refusal { incarnation, reason }
             }
-            _ => return Err(CodecError("a known founding message")),
+            _ => return Err(CodecError("a known bootstrap message")),
         };
 
         reader.finish()?;

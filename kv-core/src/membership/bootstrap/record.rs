@@ -257,26 +257,26 @@ impl BootstrapRecord {
     /// # Errors
     /// Fails if the bytes are corrupt, a field is out of range, or the format or ring version is unknown.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let Some(length) = bytes.len().checked_sub(HASH_BYTES) else { return Err(CodecError("a founding record")) };
+        let Some(length) = bytes.len().checked_sub(HASH_BYTES) else { return Err(CodecError("a bootstrap record")) };
         if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
-            return Err(CodecError("a founding record whose hash is right"));
+            return Err(CodecError("a bootstrap record whose hash is right"));
         }
 
         let mut reader = Reader::new(bytes.slice(..length));
         let placement = match reader.u8()? {
             FORMAT => Placement::ByLoad,
             FORMAT_BY_ZONES => Placement::ByZones,
-            _ => return Err(CodecError("a founding record of format 1 or 2")),
+            _ => return Err(CodecError("a bootstrap record of format 1 or 2")),
         };
         if reader.varint()? != u64::from(RING_VERSION) {
-            return Err(CodecError("a founding record of ring version 1"));
+            return Err(CodecError("a bootstrap record of ring version 1"));
         }
 
         let shards = u32::try_from(reader.varint()?).map_err(|_| CodecError("a number of shards"))?;
         let replication = u32::try_from(reader.varint()?).map_err(|_| CodecError("a number of replicas"))?;
         let durability = if reader.bool()? { Durability::Async } else { Durability::Sync };
 
-        let count = reader.count_at_most(20, MEMBERS_MAX, CodecError("a founding record within its bounds"))?;
+        let count = reader.count_at_most(20, MEMBERS_MAX, CodecError("a bootstrap record within its bounds"))?;
         let members = (0..count).map(|_| decode_member(&mut reader)).collect::<Result<Vec<_>, _>>()?;
         reader.finish()?;
 
@@ -289,7 +289,7 @@ impl BootstrapRecord {
             durability,
         };
         if !ascending || !weighted || settings.check().is_err() {
-            return Err(CodecError("a founding record within its bounds"));
+            return Err(CodecError("a bootstrap record within its bounds"));
         }
         Ok(Self { members, shards, replication, durability, placement })
     }

@@ -304,7 +304,7 @@ mod tests {
         let newcomer = hello(&joined);
         assert_eq!(handshake(&newcomer, Some(&map)), Ok(Admission::Member));
         let unknown = Refusal::NotAMember { node: NodeId(4), cluster: own.cluster };
-        assert_eq!(handshake(&newcomer, None), Err(unknown), "the map of the founding does not have it");
+        assert_eq!(handshake(&newcomer, None), Err(unknown), "the initial map does not have it");
 
         let wiped = Hello { incarnation: Incarnation(45), ..newcomer };
         assert_eq!(handshake(&wiped, Some(&map)), Err(Refusal::Wiped { node: NodeId(4) }));
@@ -406,7 +406,7 @@ mod tests {
         let stranger =
             check_handshake(bootstrapped, NodeId(1), &Hello { node: NodeId(4), ..unbootstrapped }).unwrap_err();
         assert!(
-            stranger.to_string().contains("was founded with 3 members (1, 2, 3), and node 4 can't join"),
+            stranger.to_string().contains("was bootstrapped with 3 members (1, 2, 3), and node 4 can't join"),
             "{stranger}"
         );
 

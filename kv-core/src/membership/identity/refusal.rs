@@ -83,9 +83,9 @@ pub enum Refusal {
     },
     /// The connecting node has no bootstrap record, and is not one of the cluster's initial members.
     #[error(
-        "cluster {cluster} was founded with {} members ({}), and node {node} can't join it under an id of its own \
-         choice. To add a node, start it with an empty data directory and with --join HOST:PORT, which is the address \
-         for peers of any member, in place of --node and --cluster",
+        "cluster {cluster} was bootstrapped with {} members ({}), and node {node} can't join it under an id of its \
+         own choice. To add a node, start it with an empty data directory and with --join HOST:PORT, which is the \
+         address for peers of any member, in place of --node and --cluster",
         .members.len(),
         .members.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
     )]

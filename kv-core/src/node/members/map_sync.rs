@@ -70,7 +70,7 @@ impl MapSync {
     /// Creates the synchronizer, and returns it with the shard map to start from. That is `stored` if it is valid and
     /// newer than `initial_map`, and otherwise `initial_map`.
     pub(crate) fn open(initial_map: ShardMap, stored: Option<ShardMap>) -> (Self, CheckedMap) {
-        let first = CheckedMap::new(initial_map.clone()).expect("a founding record's layout is a map");
+        let first = CheckedMap::new(initial_map.clone()).expect("a bootstrap record's layout is a map");
         let stored = stored.and_then(|map| CheckedMap::new(map).ok());
         let map = stored.filter(|map| map.map().version > initial_map.version).unwrap_or(first);
         let sync = Self {

@@ -78,7 +78,7 @@ impl ClusterEntry {
     /// Fails in the same cases as [`Membership::read`].
     pub(crate) fn membership(&self) -> Result<Option<Membership>, Failure> {
         match self {
-            Self::Bootstrap(founding) => founding.membership(),
+            Self::Bootstrap(bootstrap) => bootstrap.membership(),
             Self::Joining(joining) => joining.membership(),
         }
     }
@@ -87,7 +87,7 @@ impl ClusterEntry {
     /// member.
     pub(crate) fn start(&mut self, peers: &Peers) -> bool {
         match self {
-            Self::Bootstrap(founding) => founding.start(peers),
+            Self::Bootstrap(bootstrap) => bootstrap.start(peers),
             Self::Joining(joining) => {
                 joining.start();
                 false
@@ -98,16 +98,16 @@ impl ClusterEntry {
     /// Handles a timer tick. Returns `true` if the node may now start as a member.
     pub(crate) fn tick(&mut self, peers: &Peers) -> bool {
         match self {
-            Self::Bootstrap(founding) => founding.tick(peers),
+            Self::Bootstrap(bootstrap) => bootstrap.tick(peers),
             Self::Joining(_) => false,
         }
     }
 
     /// Handles a bootstrap message, which joining nodes ignore. Returns `true` if the node may now start as a member.
     pub(crate) fn message(&mut self, from: NodeId, message: BootstrapMessage, peers: &mut Peers) -> bool {
-        let Self::Bootstrap(founding) = self else { return false };
-        let is_member = founding.message(from, message, peers);
-        if let Some(joining) = founding.join_instead() {
+        let Self::Bootstrap(bootstrap) = self else { return false };
+        let is_member = bootstrap.message(from, message, peers);
+        if let Some(joining) = bootstrap.join_instead() {
             // The existing connections identified this node by the id that it just gave up.
             peers.disconnect();
             joining.start();
@@ -118,8 +118,8 @@ impl ClusterEntry {
 
     /// Records that a member of the existing cluster `cluster` sent this node a handshake.
     pub(crate) fn on_member_handshake(&mut self, cluster: ClusterId) {
-        if let Self::Bootstrap(founding) = self {
-            founding.on_member_handshake(cluster);
+        if let Self::Bootstrap(bootstrap) = self {
+            bootstrap.on_member_handshake(cluster);
         }
     }
 

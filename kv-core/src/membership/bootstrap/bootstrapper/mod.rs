@@ -485,7 +485,7 @@ impl Bootstrapper {
     }
 
     fn persist(&mut self, file: IdentityFile, outputs: &mut Vec<BootstrapOutput>) {
-        assert!(self.file.record.is_none(), "a founded node never changes its identity");
+        assert!(self.file.record.is_none(), "a bootstrapped node never changes its identity");
         self.file = file.clone();
         self.phase = Phase::Persisting;
         outputs.push(BootstrapOutput::Persist(file));

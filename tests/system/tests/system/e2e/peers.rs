@@ -312,5 +312,5 @@ async fn a_node_left_out_of_the_bootstrap_learns_that_it_cannot_join() {
     config.peer_listen = Some("127.0.0.1:0".to_owned());
     let refused = failure(&Server::start(config).unwrap()).await;
     assert_eq!(refused.trouble, Trouble::Configuration, "{refused}");
-    assert!(refused.message.contains("was founded with 3 members (1, 2, 3), and node 4 can't join"), "{refused}");
+    assert!(refused.message.contains("was bootstrapped with 3 members (1, 2, 3), and node 4 can't join"), "{refused}");
 }

@@ -25,7 +25,7 @@ impl World {
         }
         if records.len() > 1 {
             let ids: Vec<_> = records.iter().map(BootstrapRecord::cluster_id).collect();
-            self.fail("at most one founding record is in force", format!("there are {ids:?}"));
+            self.fail("at most one bootstrap record is in force", format!("there are {ids:?}"));
         }
     }
 
@@ -41,7 +41,7 @@ impl World {
         }
         if let Some(adopted) = self.adopted.filter(|adopted| *adopted != record.cluster_id()) {
             let what = format!("node {} adopts {} after {adopted} was adopted", node + 1, record.cluster_id());
-            self.fail("at most one founding record is in force", what);
+            self.fail("at most one bootstrap record is in force", what);
         }
         if node > 0 {
             self.adopted = Some(record.cluster_id());

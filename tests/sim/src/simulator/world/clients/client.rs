@@ -121,7 +121,7 @@ impl Client {
         if plan.clients.old_map {
             router.update_map(&maps::stale_map(&bootstrap_record.layout())).expect("an old map is a map");
         } else if !plan.clients.one_endpoint {
-            router.update_map(&bootstrap_record.layout()).expect("the layout of a founding record is a map");
+            router.update_map(&bootstrap_record.layout()).expect("the layout of a bootstrap record is a map");
         }
         Self {
             router,
