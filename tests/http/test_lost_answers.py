@@ -18,7 +18,7 @@ import requests
 from launcher import Cluster
 from proxy import MANUAL, configuration, start_proxy
 
-(RECIPE,) = re.findall(r"```json\n(.*?)```", MANUAL, re.DOTALL)
+(RECIPE,) = re.findall(r"### Count exactly once\n.*?```json\n(.*?)```", MANUAL, re.DOTALL)
 EVENTS = 200
 
 
