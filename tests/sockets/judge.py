@@ -160,6 +160,12 @@ def check_watch(counters: dict[str, int], events: list[Event]) -> Iterator[Viola
         yield Violation("behind", f"the watch of {events[0]['watcher']} lacks {dict(lag)}")
 
 
+def is_oversized_resend(failure: Event, rooms: dict[str, Room]) -> bool:
+    """A resent batch that exceeds a topic's limits isn't split, because its first attempt may still be stored."""
+    is_rejected_resend = (failure["type"], failure["kind"], failure["outcome"]) == ("publish", "Invalid", "Unknown")
+    return is_rejected_resend and rooms[failure["room"]].max_messages is not None
+
+
 def judge(history: list[Event], rooms: dict[str, Room], counters: dict[str, int], may_fail: bool) -> list[Violation]:
     """All writes must have ended. Only the violation `behind` can pass as the history grows."""
     found: list[Violation] = []
@@ -174,5 +180,6 @@ def judge(history: list[Event], rooms: dict[str, Room], counters: dict[str, int]
 
     for kind, failures in grouped(history, "kind").items():
         if not may_fail or kind not in TEMPORARY:
-            found += (Violation("failed call", str(failure)) for failure in failures)
+            unexpected = (failure for failure in failures if not (may_fail and is_oversized_resend(failure, rooms)))
+            found += (Violation("failed call", str(failure)) for failure in unexpected)
     return found

@@ -113,3 +113,20 @@ def test_counters(case: str) -> None:
 def test_failed_calls(kind: str, may_fail: bool, rules: list[str]) -> None:
     history = [failed("a", "NotApplied") | {"kind": kind}]
     assert [violation.rule for violation in judge(history, {"r": room("")}, {}, may_fail)] == rules
+
+
+@pytest.mark.parametrize(
+    ("outcome", "max_messages", "may_fail", "rules"),
+    [
+        ("Unknown", 1, True, []),
+        ("Unknown", 1, False, ["failed call"]),
+        ("Unknown", None, True, ["failed call"]),
+        ("NotApplied", 1, True, ["failed call"]),
+    ],
+)
+def test_only_a_resend_to_a_limited_room_may_be_invalid(
+    outcome: str, max_messages: int | None, may_fail: bool, rules: list[str]
+) -> None:
+    history = [failed("a", outcome) | {"kind": "Invalid"}]
+    rooms = {"r": room("", max_messages=max_messages)}
+    assert [violation.rule for violation in judge(history, rooms, {}, may_fail)] == rules
