@@ -82,15 +82,15 @@ def site() -> Iterator[Site]:
         yield Site(cluster, stack)
 
 
-def post_until_answered(url: str, body: str, event: int) -> int:
+def post_until_answered(url: str, body: str = "", headers: dict[str, str] | None = None) -> int:
     """Retries as the manual's table says."""
     for _ in range(600):
         with suppress(requests.RequestException):
-            status = requests.post(url, body, headers={"Idempotency-Key": str(event)}, timeout=30).status_code
+            status = requests.post(url, body, headers=headers, timeout=30).status_code
             if status not in (408, 424, 429) and status < 500:
                 return status
         time.sleep(0.2)
-    raise TimeoutError(f"event {event} got no answer")
+    raise TimeoutError(f"{url} did not answer")
 
 
 @pytest.mark.parametrize(("setting", "status"), [("proxy_next_upstream off;", 502), ("", 412)])
@@ -116,7 +116,7 @@ def test_a_plain_increment_counts_twice(site: Site) -> None:
     url = site.start_proxy("nginx")
     site.losses = iter([True])
 
-    assert post_until_answered(f"{url}/keys/plain?increment=1&timeout=20s", "", 1) == 200
+    assert post_until_answered(f"{url}/keys/plain?increment=1&timeout=20s") == 200
     assert site.value("plain") == "2"
 
 
@@ -125,7 +125,7 @@ def test_the_recipe_counts_once_while_answers_are_lost_and_nodes_are_killed(site
     site.losses = iter(Random(1).choices([True, False], [1, 5], k=10 * EVENTS))
 
     def count(event: int) -> int:
-        return post_until_answered(f"{url}/transact", RECIPE.replace("ID", str(event)), event)
+        return post_until_answered(f"{url}/transact", RECIPE.replace("ID", str(event)), {"Idempotency-Key": str(event)})
 
     # Each node dies once, so the counter's leader is among them.
     victims = {number * EVENTS // 4: node for number, node in enumerate(site.cluster.nodes, 1)}
