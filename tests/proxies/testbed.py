@@ -158,3 +158,4 @@ class Testbed:
             # Long enough for a proxy to find the port closed.
             time.sleep(0.3)
             self.start_node(node)
+            time.sleep(10)
