@@ -32,7 +32,7 @@ use crate::{
 
 impl GuardedFiles {
     /// Runs a read-only file operation. Returns `None` if the file does not exist.
-    fn run_read<T>(
+    pub(super) fn run_read<T>(
         &self,
         what: &str,
         path: &str,
@@ -40,13 +40,17 @@ impl GuardedFiles {
     ) -> Result<Option<T>, DiskError> {
         let mut files = lock(&self.0);
         let place = join_within_root(&files.inventory.root, path)?;
+        let read = |files: &Files| if_present(call(files)).map_err(|error| place.error(what, &error));
         loop {
-            let found = if_present(call(&files)).map_err(|error| place.error(what, &error))?;
-
-            // A closed file behind a broken symbolic link is not lost, so wait for the link's disk to come back.
-            let is_missing = found.is_none() && files.inventory.get(path).is_some();
-            if !is_missing || files.guard.make_directory(&place.parent()).is_ok() || !files.guard.wait_before_retry() {
+            let found = read(&files)?;
+            if found.is_some() || files.inventory.get(path).is_none() {
                 return Ok(found);
+            }
+
+            // A closed file behind a broken symbolic link is not lost, so wait for the link's disk to come back. If the
+            // link works now, the disk may have come back after the read.
+            if files.guard.make_directory(&place.parent()).is_ok() || !files.guard.wait_before_retry() {
+                return read(&files);
             }
             files.repair();
         }

@@ -183,6 +183,27 @@ fn a_closed_file_behind_a_dangling_link_is_waited_for() {
 }
 
 #[test]
+fn a_file_is_found_if_its_disk_returns_right_after_a_failed_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let [data, disk, unmounted] = ["data", "disk", "unmounted"].map(|name| directory.path().join(name));
+    let path = "r1/set-1/delta-1";
+    fs::create_dir(&data).unwrap();
+    fs::create_dir_all(disk.join("r1/set-1")).unwrap();
+    fs::write(disk.join(path), "records").unwrap();
+    symlink(&disk, data.join("checkpoints")).unwrap();
+
+    let data = DataDirectory::open(&data, Default::default()).unwrap();
+    let guard = Arc::new(FileGuard::new(data.root().clone(), &Arc::default(), &Metrics::new()).unwrap());
+    let files = GuardedFiles::checkpoints(&guard, 256).unwrap();
+    fs::rename(&disk, &unmounted).unwrap();
+
+    let content = files.run_read("read", path, |_| {
+        fs::read_to_string(disk.join(path)).inspect_err(|_| fs::rename(&unmounted, &disk).unwrap())
+    });
+    assert_eq!(content.unwrap().as_deref(), Some("records"));
+}
+
+#[test]
 fn a_file_awaiting_repair_blocks_confirmations_but_not_the_worker() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = Node::start(directory.path());
