@@ -2,11 +2,11 @@
 //! and hasn't fallen behind since.
 //!
 //! A lagging follower can't detect the lag from heartbeats, because they never carry a commit index beyond its own log.
-//! A restarted replica therefore sends its leader one ReadIndex request (a probe), as it does for bounded-staleness
-//! reads (`requests::reads`), and has caught up once the returned index is applied. A replica that never had any
-//! entries doesn't need a probe, because it receives the leader's commit index along with the entries. A leader has
-//! caught up once an entry of its own term is committed. From then on, the commit index in appends shows whether the
-//! replica falls behind, for example after a pause or a partition.
+//! Every follower therefore sends its leader one ReadIndex request (a probe) after it starts, as it does for
+//! bounded-staleness reads (`requests::reads`), and has caught up once the returned index is applied. It can't wait for
+//! an append instead, because an idle shard sends none. A leader has caught up once an entry of its own term is
+//! committed. From then on, the commit index in appends shows whether the replica falls behind, for example after a
+//! pause or a partition.
 //!
 //! This mainly serves operators, who must wait for all nodes to catch up before stopping the next one. The core also
 //! uses it to decide when to unpin an installed snapshot, whether a leader's state is recent enough to tell watches
@@ -17,8 +17,6 @@ use crate::model::types::LogIndex;
 /// Tracks whether a replica has caught up with its leader's commit index.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// Whether the replica started with an empty log.
-    is_new: bool,
     /// Whether the replica has applied everything that was committed when it rejoined its Raft group, for example after
     /// a restart.
     has_initially_caught_up: bool,
@@ -32,10 +30,6 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    pub(super) fn new(is_new: bool) -> Self {
-        Self { is_new, ..Self::default() }
-    }
-
     /// Returns whether the replica has applied everything that was committed when it rejoined, and everything that was
     /// committed an election timeout ago.
     pub(super) fn has_caught_up(&self, election_ticks: u64) -> bool {
@@ -52,10 +46,7 @@ impl CatchUp {
     /// `is_current` is `true` if the replica's state was confirmed to be up to date, either by a ReadIndex request or
     /// because the replica is the leader.
     pub(super) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool) {
-        // A new replica sends no ReadIndex request. It has caught up once it has applied the commit index that it
-        // received with its entries.
-        let has_begun = self.is_new && self.leader_commit > LogIndex(0) && applied >= Some(self.leader_commit);
-        self.has_initially_caught_up |= is_current || has_begun;
+        self.has_initially_caught_up |= is_current;
 
         // The target stays fixed until it is reached. Under constant writes the latest commit index is always slightly
         // ahead, and even a healthy follower would never reach it.
@@ -70,7 +61,7 @@ impl CatchUp {
     /// Returns whether the replica must send its leader a ReadIndex request to find out if it has caught up. The
     /// request is only sent once the replica has loaded and verified its state.
     pub(super) fn needs_current_index(&self) -> bool {
-        !self.has_initially_caught_up && !self.is_new
+        !self.has_initially_caught_up
     }
 
     /// Returns whether the replica has caught up with its leader and knows of no commit index beyond `commit`. In that

@@ -124,7 +124,6 @@ impl Consensus {
     ) -> Result<Self, BadLog> {
         let RecoveredShard { replica, mut hard_state, boundary, entries, install } = recovered;
         let last = entries.last().map_or(boundary.index, |entry| entry.index);
-        let is_new = entries.is_empty();
         let last_term = entries.last().map_or(boundary.term, |entry| entry.term);
 
         // The commit index is written after the entries that it covers, so a shorter log has lost synced entries.
@@ -193,7 +192,7 @@ impl Consensus {
             promise: Promise::at_start(settings),
             followers: Followers::default(),
             bulk_followers: Vec::new(),
-            catch_up: CatchUp::new(is_new),
+            catch_up: CatchUp::default(),
             plan_progress: PlanProgress::default(),
             level: settings.level,
             is_out_of_service: false,
