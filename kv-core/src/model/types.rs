@@ -16,6 +16,10 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// that the lost nodes issued but the surviving nodes never saw. Revisions and shard map versions are bumped as
 /// described in [`crate::model::leap`].
 pub const RECOVERY_BUMP: u64 = 1 << 32;
+/// The amount by which a cluster recovery bumps Raft terms. It is far more than the number of elections that the lost
+/// nodes could have held.
+#[cfg(feature = "node")]
+pub(crate) const TERM_BUMP: u64 = 1 << 24;
 
 /// A random, non-zero 40-bit id that identifies one period of a shard's history. A shard that is restored from an old
 /// copy of its disks generates new ids, so its new history can be told apart from the history that was lost.

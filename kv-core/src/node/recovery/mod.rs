@@ -36,16 +36,16 @@ use crate::{
         leap::{LEAP_MIN, Leap},
         level::Level,
         shard_map::{Arc, CheckedMap, ReplicaPlace, ShardMap, ShardRow, Standing},
-        types::{Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_BUMP, ReplicaId, SessionId, ShardId, Term},
+        types::{
+            Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_BUMP, ReplicaId, SessionId, ShardId, TERM_BUMP,
+            Term,
+        },
     },
     replica::consensus::change_of,
     state::record::{Footer, SESSION_BITS, StateHeader},
     storage::log::record::{Boundary, EntryKind, HardState, LogEntry, Record, Recovered, RecoveredShard},
 };
 
-/// The amount by which a cluster recovery bumps Raft terms. It is far more than the number of elections that the lost
-/// nodes could have held, and far less than the largest term jump that a new replica accepts.
-const TERM_BUMP: u64 = 1 << 24;
 /// The amount by which each cluster recovery raises the revision of a shard whose data is lost. Only used if there is
 /// no reliable wall clock to derive a revision from.
 ///

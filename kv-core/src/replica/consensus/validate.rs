@@ -19,7 +19,7 @@ use crate::{
     model::{
         level::Level,
         shard_map::CheckedMap,
-        types::{LogIndex, NodeId, Term},
+        types::{LogIndex, NodeId, TERM_BUMP, Term},
     },
     storage::log::record::EntryKind,
     turn::{
@@ -69,7 +69,7 @@ pub(crate) fn check_message(
     if message.term.0 == 0 {
         return MessageAction::Refuse(MessageRefusal::NoTerm);
     }
-    if !is_in_range(consensus, message) {
+    if !is_in_range(consensus, message, map) {
         return MessageAction::Refuse(MessageRefusal::OutOfRange);
     }
     if message.snapshot.is_some() != (message.kind == RaftMessageKind::Snapshot) {
@@ -170,17 +170,19 @@ fn check_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
 
 /// Returns whether all indexes and terms in the message are small enough not to cause an overflow. Entries need no
 /// separate check, because their indexes follow from the message's index and their terms can't exceed its term.
-fn is_in_range(consensus: &Consensus, message: &RaftMessage) -> bool {
+fn is_in_range(consensus: &Consensus, message: &RaftMessage, map: &CheckedMap) -> bool {
     let mark = message.snapshot.as_ref();
     let indexes = [message.index, message.commit, message.reject_hint, mark.map_or(LogIndex(0), |mark| mark.index)];
     let terms = [message.term, message.log_term, message.commit_term, mark.map_or(Term(0), |mark| mark.term)];
-    let term_max = term_max(consensus);
-    indexes.iter().all(|index| index.0 <= INDEX_MAX) && terms.iter().all(|term| *term <= term_max)
+    indexes.iter().all(|index| index.0 <= INDEX_MAX) && terms.iter().all(|term| accepts_term(consensus, *term, map))
 }
 
-/// Returns the highest term that is accepted in a message from a peer.
-pub(crate) fn term_max(consensus: &Consensus) -> Term {
-    Term(consensus.term().0.saturating_add(TERMS_AHEAD_MAX))
+/// Returns whether `term` is acceptable in a message from a peer. A new replica starts at term 0, so the limit includes
+/// the amount by which the cluster's recoveries have raised all terms.
+pub(crate) fn accepts_term(consensus: &Consensus, term: Term, map: &CheckedMap) -> bool {
+    let excess = term.0.saturating_sub(consensus.term().0).saturating_sub(TERMS_AHEAD_MAX);
+    // Counting the recoveries visits every shard, which ordinary messages must avoid.
+    excess == 0 || excess <= map.map().recoveries().saturating_mul(TERM_BUMP)
 }
 
 /// Returns whether this replica still recognizes the sender of a ReadIndex leadership check as its leader.
@@ -203,7 +205,7 @@ pub(crate) fn accepts_leader(
     if !consensus.may_be_on(from, map) {
         return Err(MessageRefusal::SenderNotInGroup);
     }
-    if claimed.term == Term(0) || claimed.term > term_max(consensus) {
+    if claimed.term == Term(0) || !accepts_term(consensus, claimed.term, map) {
         return Err(MessageRefusal::OutOfRange);
     }
     Ok(claimed.term == consensus.term() && !consensus.is_out_of_service)

@@ -30,7 +30,10 @@ impl Offer {
         if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {
             return MessageAction::Refuse(MessageRefusal::OfferFileCount);
         }
-        if manifest.index.0 > INDEX_MAX || manifest.term > validate::term_max(consensus) || manifest.term.0 == 0 {
+        if manifest.index.0 > INDEX_MAX
+            || !validate::accepts_term(consensus, manifest.term, map)
+            || manifest.term.0 == 0
+        {
             return MessageAction::Refuse(MessageRefusal::OutOfRange);
         }
 
