@@ -142,7 +142,7 @@ impl LeftCluster {
                 reading.done += bytes as u64;
                 on_progress(reading);
             };
-            let mut read = read_surviving_node(&mut directory.disks, &LogSettings::default(), &mut count);
+            let mut read = read_surviving_node(&mut directory.disks, &record, map, &LogSettings::default(), &mut count);
             if let Err(RecoveryError::Log(error @ LogError::Corrupt { .. })) = &read {
                 log_corruption.insert(directory.node, format!("{}: {error}", shown_path(path)));
                 read = read_checkpoints(&mut directory.disks, &record, map, count);

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Disks, RecoveryError, SurvivingNode, creation_record, first_hard_state};
+use super::{Disks, RecoveryError, SurvivingNode, creation_record, first_hard_state, valid_map_or};
 use crate::{
     checkpoint::{confirm, is_confirmed, stored_replicas, verify_checkpoints},
     membership::{bootstrap::BootstrapRecord, identity::Starts},
     model::{
         level::Level,
-        shard_map::{CheckedMap, ReplicaPlace, ShardMap},
+        shard_map::{ReplicaPlace, ShardMap},
         types::{BatchNumber, NodeId, ReplicaId, ShardId},
     },
     node::open::boundary_of,
@@ -39,7 +39,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
     mut read: impl FnMut(usize),
 ) -> Result<SurvivingNode, RecoveryError> {
     let initial_map = record.layout();
-    let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&initial_map);
+    let newest = valid_map_or(map, &initial_map);
     let mut recovered = Recovered { level: Level::NEWEST, ..Recovered::default() };
     let mut checkpoints = BTreeMap::new();
     let mut damaged = BTreeMap::new();
@@ -91,7 +91,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
 }
 
 /// Returns the replicas that `map` places, or plans to place, on `node`.
-fn replicas_on(node: NodeId, map: &ShardMap) -> impl Iterator<Item = (ShardId, ReplicaId)> {
+pub(super) fn replicas_on(node: NodeId, map: &ShardMap) -> impl Iterator<Item = (ShardId, ReplicaId)> {
     map.shards.iter().filter_map(move |row| {
         let plan = map.members.plans.get(&row.shard);
         let planned = plan.into_iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));

@@ -159,6 +159,8 @@ struct Candidate<'a> {
     configuration: Configuration,
     /// The term and index of the replica's last Raft log entry.
     last: (Term, LogIndex),
+    /// The highest log index that the replica knows to be committed.
+    committed: LogIndex,
     /// Whether the replica may be missing entries, because its node's shared WAL lost data that had been synced.
     may_miss_entries: bool,
     /// The hash ranges for which the replica has records, or `None` for the meta shard.
@@ -180,7 +182,7 @@ impl Recovery {
     #[must_use]
     pub fn plan(record: &BootstrapRecord, map: Option<&ShardMap>, survivors: &[SurvivingNode]) -> Self {
         let initial_map = record.layout();
-        let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&initial_map);
+        let newest = valid_map_or(map, &initial_map);
         let is_left = |node: NodeId| survivors.iter().any(|left| left.node == node);
         let is_member = |node: NodeId| newest.members.standing(node) != Standing::Removed;
         let known = newest.nodes.iter().map(|node| node.node);
@@ -412,6 +414,11 @@ impl Recovery {
     }
 }
 
+/// Returns the stored shard map if there is a valid one, and otherwise the map from the cluster's bootstrap.
+fn valid_map_or<'a>(stored: Option<&'a ShardMap>, initial_map: &'a ShardMap) -> &'a ShardMap {
+    stored.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(initial_map)
+}
+
 /// Returns the surviving replicas of `shard` that a recovery could keep. Each has a usable checkpoint or initial state,
 /// and a Raft log that continues from there.
 fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [SurvivingNode]) -> Vec<Candidate<'a>> {
@@ -441,6 +448,8 @@ fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [Surviv
             recovered,
             configuration: configuration_of(recovered),
             last: last_of(recovered),
+            // The stored commit index may be stale, and a checkpoint only contains committed entries.
+            committed: recovered.hard_state.commit.max(checkpoint.unwrap_or(begins_at)),
             may_miss_entries: left.has_lost_log || !left.truncated.is_empty(),
             extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
         })
@@ -467,7 +476,7 @@ fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
 }
 
 fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
-    let committed = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
+    let committed = candidates.iter().map(|candidate| candidate.committed).max().unwrap_or_default();
     let undecided = best.last.1.0.saturating_sub(committed.0);
     let has_all = |candidate: &Candidate<'_>| !copies.contains(&candidate.place.node) && !candidate.may_miss_entries;
     let is_left = |replica: ReplicaId| {

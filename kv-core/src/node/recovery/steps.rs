@@ -14,15 +14,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Recovery, SurvivingNode, arcs::commands_for_plan, lost_log::rebuild_log};
+use super::{
+    Recovery, SurvivingNode,
+    arcs::commands_for_plan,
+    lost_log::{rebuild_log, replicas_on},
+    valid_map_or,
+};
 use crate::{
     checkpoint::{newest_footers, remove_corrupt, stored_replicas, verify_checkpoints, write_empty_checkpoint},
     membership::{
-        bootstrap::IdentityError,
+        bootstrap::{BootstrapRecord, IdentityError},
         identity::{ClusterIncarnation, Starts, store_map},
     },
     model::{
         level::Level,
+        shard_map::ShardMap,
         types::{BatchNumber, ClusterId, LogIndex, NodeId},
         users::Users,
     },
@@ -79,13 +85,16 @@ impl From<IdentityError> for RecoveryError {
     }
 }
 
-/// Reads the surviving state of a node without modifying anything. All checkpoints are read and verified. `read` is a
-/// progress callback, called with the size in bytes of each checkpoint part that was read.
+/// Reads the surviving state of a node without modifying anything. All checkpoints are read and verified. `map` is the
+/// newest shard map found in any directory. `read` is a progress callback, called with the size in bytes of each
+/// checkpoint part that was read.
 ///
 /// # Errors
 /// Fails if the WAL is corrupt, or on disk errors.
 pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     disks: &mut Disks<F, L>,
+    record: &BootstrapRecord,
+    map: Option<&ShardMap>,
     settings: &LogSettings,
     mut read: impl FnMut(usize),
 ) -> Result<SurvivingNode, RecoveryError> {
@@ -125,10 +134,14 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     skipped.retain(|_, reasons| !reasons.is_empty());
 
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
-    // A cluster member may legitimately have no replicas, but then it has no checkpoints either.
-    let is_empty = recovered.shards.is_empty() && recovered.tombstones.is_empty();
-    if is_empty && starts.is_recovering() && !newest_footers(&mut disks.checkpoints)?.is_empty() {
-        return Err(LogError::corrupt(SegmentNumber(1), 0, "an interrupted recovery has left it empty").into());
+    // A cluster member may legitimately have no replicas. The only checkpoints that it can have then are the empty ones
+    // of the shards that an interrupted recovery began to recreate, and no stored map has those replicas.
+    if recovered.shards.is_empty() && recovered.tombstones.is_empty() && starts.is_recovering() {
+        let footers = newest_footers(&mut disks.checkpoints)?;
+        let initial_map = record.layout();
+        if replicas_on(disks.node, valid_map_or(map, &initial_map)).any(|(_, replica)| footers.contains_key(&replica)) {
+            return Err(LogError::corrupt(SegmentNumber(1), 0, "an interrupted recovery has left it empty").into());
+        }
     }
     Ok(SurvivingNode {
         node: disks.node,

@@ -65,6 +65,20 @@ fn the_most_up_to_date_log_is_kept_instead_of_the_longest() {
 }
 
 #[test]
+fn checkpointed_entries_count_as_committed_although_the_stored_commit_index_is_stale() {
+    let record = record(1, 1, 1);
+    let mut survivor = surviving_node(&record, 1, 2, 9);
+    let shard = survivor.recovered.shards.get_mut(&SHARD).unwrap();
+    shard.entries.clear();
+    (shard.boundary.index, shard.boundary.term) = (LogIndex(9), Term(2));
+    let header = StateHeader { index: LogIndex(9), arc: record.layout().shards[1].arc, ..StateHeader::default() };
+    survivor.checkpoints.insert(shard.replica, Footer { header, digest: Default::default() });
+
+    let recovery = Recovery::plan(&record, None, &[survivor]);
+    assert_eq!(kept(&recovery).left, Left::Everything { undecided: 0 });
+}
+
+#[test]
 fn an_older_copy_does_not_count_for_the_majority() {
     let record = record(3, 1, 3);
     let one = surviving_node(&record, 1, 2, 9);

@@ -287,12 +287,15 @@ impl World {
         logless: &[usize],
         settings: &LogSettings,
     ) -> Result<Vec<SurvivingNode>, String> {
-        let read = |node: &usize| match read_surviving_node(&mut self.disks(*node), settings, |_| {}) {
-            Err(RecoveryError::Log(LogError::Corrupt { .. })) if logless.contains(node) => {
-                let map = self.newest_stored_map(left);
-                read_checkpoints(&mut self.disks(*node), self.machines[*node].record(), map.as_ref(), |_| {})
+        let map = self.newest_stored_map(left);
+        let read = |node: &usize| {
+            let record = self.machines[*node].record();
+            match read_surviving_node(&mut self.disks(*node), record, map.as_ref(), settings, |_| {}) {
+                Err(RecoveryError::Log(LogError::Corrupt { .. })) if logless.contains(node) => {
+                    read_checkpoints(&mut self.disks(*node), record, map.as_ref(), |_| {})
+                }
+                read => read,
             }
-            read => read,
         };
         left.iter().map(|node| read(node).map_err(|error| format!("node {}: {error}", node + 1))).collect()
     }
