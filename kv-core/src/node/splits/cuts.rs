@@ -25,6 +25,8 @@ pub(super) const RETRY_TICKS: u64 = 10;
 /// Maximum number of checkpoints that a leader takes before it proposes a split. These checkpoints reduce the data that
 /// has to be copied to the child shard afterwards.
 const CHECKPOINTS_BEFORE_CUT_MAX: u32 = 4;
+/// Maximum number of ticks that a leader waits for the advance copies of a split to catch up.
+const CATCH_UP_TICKS_MAX: u64 = 600;
 /// A leader prefers to propose a split when the shard's memtable is small: at most the memtable size limit divided by
 /// this number.
 const SMALL_MEMTABLE_DIVISOR: usize = 32;
@@ -77,9 +79,11 @@ impl Cuts {
             return;
         }
 
-        // The wait is bounded, because under constant writes the copies may never catch up.
+        // The wait is bounded, because under constant writes the copies may never catch up. Frequent checkpoints
+        // make that more likely, so they shorten the wait.
+        let wait_ticks = CATCH_UP_TICKS_MAX.min(settings.checkpoint_ticks / 2);
         let are_current = reports.has_quorum_at(replica.confirmed_index().unwrap_or_default(), split, scope.view);
-        if ticks - cut.copied_since < settings.checkpoint_ticks / 2 && cut.next == 0 {
+        if ticks - cut.copied_since < wait_ticks && cut.next == 0 {
             let is_copying = split.replicas.iter().any(|place| scope.lifecycle.is_copying(place.replica));
             if !are_current || is_copying || replica.is_checkpointing() {
                 return;
