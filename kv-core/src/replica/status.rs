@@ -303,6 +303,11 @@ impl Replica {
         self.consensus.log().bytes()
     }
 
+    /// Returns the size in bytes of the log entries that were applied since the last checkpoint started.
+    pub(crate) fn log_growth_bytes(&self) -> usize {
+        self.machine.log_growth_bytes()
+    }
+
     /// Returns the size in bytes of the log entries after the confirmed checkpoint. This iterates over the log's
     /// entries.
     pub(crate) fn unconfirmed_bytes(&self) -> usize {

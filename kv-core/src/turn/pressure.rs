@@ -57,6 +57,9 @@ pub(crate) struct WritePressure {
     /// Half of the node's memtable budget (`tables_bytes_max`) divided by the number of replicas, in bytes. Under
     /// memory pressure, memtables of at least this size are checkpointed.
     table_share_bytes: usize,
+    /// If the Raft logs have grown by half of the node's limit since their last checkpoints: each replica's equal share
+    /// of that half, in bytes. Logs that have grown by at least this much are checkpointed.
+    log_share_bytes: Option<usize>,
     /// Total size of all shards' sessions as of the last tick, in bytes.
     sessions_bytes: usize,
 }
@@ -272,6 +275,13 @@ impl WritePressure {
         self.is_retained_log_full = bytes > bytes_max && overdrawn >= reserve;
     }
 
+    /// Records the total number of bytes by which the Raft logs of the node's replicas have grown since their last
+    /// checkpoints.
+    pub(crate) fn record_log_growth(&mut self, bytes: usize, replicas: usize, settings: &Settings) {
+        let due_bytes = settings.kept_node_bytes_max / 2;
+        self.log_share_bytes = (bytes > due_bytes).then_some(due_bytes / replicas.max(1));
+    }
+
     /// Records that a leader on this node proposed an entry of `bytes` bytes. If the node is over its memory limit for
     /// Raft log entries, the entry counts against the reserve for small writes. Otherwise this does nothing.
     #[inline]
@@ -312,7 +322,7 @@ impl WritePressure {
     /// take checkpoints. A node that is merely slow still allows quiescence, because it has no CPU time to spare. Only
     /// its leaders are kept awake.
     pub(crate) fn allows_quiescence(&self) -> bool {
-        !self.is_degraded() && !self.needs_checkpoints()
+        !self.is_degraded() && !self.needs_checkpoints() && self.log_share_bytes.is_none()
     }
 
     /// Returns whether the node must transfer its leaderships immediately, because it is shutting down or its WAL is
@@ -327,10 +337,12 @@ impl WritePressure {
         self.memtables != MemtableBudgetState::Enough
     }
 
-    /// Returns whether a memtable of `table_bytes` bytes should be checkpointed to relieve memory pressure. Small
-    /// memtables are skipped, because checkpointing them would free little memory for the fsyncs that it costs.
-    pub(crate) fn needs_checkpoint_of(&self, table_bytes: usize) -> bool {
-        self.needs_checkpoints() && table_bytes >= self.table_share_bytes
+    /// Returns whether a replica should take a checkpoint to relieve memory pressure, given the size of its memtable
+    /// and the growth of its Raft log since its last checkpoint. Replicas that use little memory are skipped, because
+    /// their checkpoints would free little for the fsyncs that they cost.
+    pub(crate) fn needs_checkpoint_of(&self, table_bytes: usize, log_bytes: usize) -> bool {
+        (self.needs_checkpoints() && table_bytes >= self.table_share_bytes)
+            || self.log_share_bytes.is_some_and(|share| log_bytes >= share)
     }
 
     /// Returns whether the memtables have reached their limit. If so, no replica applies entries until a checkpoint

@@ -35,8 +35,9 @@ pub struct Settings {
     /// With a higher value, frequently overwritten keys are written to files and the key index less often. With a lower
     /// value, WAL space and memory are freed sooner.
     ///
-    /// The value should be low enough that twelve evenly loaded shards together stay below `kept_node_bytes_max` and
-    /// below half of `tables_bytes_max`. Exceeding either limit triggers checkpoints regardless of this setting.
+    /// The value should be low enough that twelve evenly loaded shards together stay below half of
+    /// `kept_node_bytes_max` and of `tables_bytes_max`. Exceeding either triggers checkpoints regardless of this
+    /// setting.
     pub checkpoint_percent: usize,
     /// Soft limit on the size of a shard's active memtable, in bytes. A replica normally waits for a checkpoint mark,
     /// the log entry at which all replicas take the same checkpoint. Above this limit, it waits only a few ticks.

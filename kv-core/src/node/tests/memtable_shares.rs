@@ -64,6 +64,20 @@ fn the_log_is_truncated_to_a_checkpoint_without_taking_another_one() {
 }
 
 #[test]
+fn evenly_loaded_shards_take_checkpoints_before_their_logs_reach_the_nodes_limit() {
+    // No shard comes near its own limits.
+    let settings = Settings { kept_node_bytes_max: 600 * KIB, ..Settings::default() };
+    for shards in [2, 12, 40] {
+        let mut cluster = Cluster::start(1, shards, &settings);
+        for shard in (1..=shards.into()).cycle().take(600) {
+            fill(&mut cluster, ShardId(shard), 4 * KIB);
+            cluster.run_ticks(1);
+        }
+        assert_eq!(cluster.nodes[&NODE].status().delayed_writes, 0, "{shards} shards");
+    }
+}
+
+#[test]
 fn a_follower_with_less_memory_than_its_leader_gets_marks_and_frees_its_log() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let shard = ShardId(1);

@@ -213,7 +213,7 @@ impl Machine {
         // A checkpoint becomes due well before the limits are reached, so that its mark has time to commit.
         let share = |bytes_max: usize| due_bytes(bytes_max, settings.checkpoint_percent, self.shard);
         let has_grown = active >= share(settings.memtable_bytes_max())
-            || cx.pressure.needs_checkpoint_of(active)
+            || cx.pressure.needs_checkpoint_of(active, log_bytes)
             || log_bytes >= share(settings.checkpoint_log_bytes_max())
             || self.checkpointing.ticks >= due_ticks(settings.checkpoint_ticks, active, self.shard);
         let is_changed = state.is_changed();
@@ -398,6 +398,11 @@ impl Machine {
     /// Returns whether a new checkpoint can't start yet, because one is in progress or the replica has no state.
     pub(crate) fn is_checkpoint_in_progress(&self) -> bool {
         self.checkpointing.is_writing || self.state().is_none_or(ShardState::has_frozen)
+    }
+
+    /// Returns the size in bytes of the log entries that were applied since the last checkpoint started.
+    pub(crate) fn log_growth_bytes(&self) -> usize {
+        self.checkpointing.log_bytes
     }
 
     /// Requests a new checkpoint, for example because another replica needs one or to free WAL space.
