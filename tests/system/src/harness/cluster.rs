@@ -15,7 +15,7 @@ use std::{
 use kv_client::{Client, ClientBuilder, ClusterStatus};
 use rustix::process::Signal;
 
-use super::{Process, free_ports, last_lines, process::open_log, until};
+use super::{Process, age, free_ports, last_lines, process::open_log, until};
 
 /// Maximum time for a new cluster to become healthy.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -182,6 +182,16 @@ impl LocalCluster {
         let whole = until(HEALTHY_TIMEOUT, check).await;
         whole
             .map_err(|missing| format!("the cluster is not healthy after {} s: {missing}", HEALTHY_TIMEOUT.as_secs()))?
+    }
+
+    /// [Ages](age) the cluster, whose running nodes must have [`AGING_FLAGS`](super::AGING_FLAGS) and no TLS.
+    ///
+    /// # Errors
+    /// Fails if the cluster can't be aged.
+    pub async fn age(&self) -> Result<(), String> {
+        let running = (1..=self.nodes.len()).filter(|node| self.is_running(*node));
+        let addresses: Vec<_> = running.map(|node| self.addresses(node).http).collect();
+        age(&self.client(HEALTHY_TIMEOUT).await?, &addresses, None).await
     }
 
     /// Connects a client that has all nodes as its endpoints, and uses `deadline` for its calls.

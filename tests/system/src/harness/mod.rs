@@ -3,8 +3,10 @@
 //! Processes are only signalled and waited for through their child handle, never by name or by a stored id, so the
 //! harness can't affect a process that it doesn't own.
 
+mod aging;
 mod cluster;
 mod interrupts;
+mod metrics;
 mod ports;
 mod process;
 mod server;
@@ -14,6 +16,7 @@ mod wait;
 
 pub(crate) use self::interrupts::Interrupts;
 pub use self::{
+    aging::{AGING_FLAGS, age},
     cluster::{Addresses, LocalCluster, unhealthy_reason},
     ports::free_ports,
     process::{Process, last_lines},
