@@ -10,6 +10,7 @@ use kv_client::{
 use kv_server::testing::TestCluster;
 
 use super::{
+    bounds::{COUNTERS, check_bounds},
     data::{WAIT, check, unpack, until_newest_level},
     pages::{check_pages_and_skip, check_stored_pages},
     tickets::{check_single_keys, check_tickets},
@@ -185,7 +186,9 @@ async fn a_backup_of_0_1_5_is_restored_with_its_tickets_for_single_keys() {
     check_timers(&client, Origin::Backup).await;
 }
 
-async fn assert_has_an_end_time_and_is_restored(release: &str) {
+/// Restores and checks the backup of `release`, which has `further_keys` more keys than that of release 0.1.6. Returns
+/// the restored cluster.
+async fn assert_has_an_end_time_and_is_restored(release: &str, further_keys: usize) -> TestCluster {
     let folder = unpack(&format!("{release}/backups"));
     let (store, [plain, encrypted]) = open(folder.path()).await;
     let end_time = plain.end_time().expect("the manifest records its time span");
@@ -197,21 +200,30 @@ async fn assert_has_an_end_time_and_is_restored(release: &str) {
     check_stored_keys(&keys);
     check_stored_pages(&keys);
 
-    let cluster = restore_and_check(folder.path(), &verified, keys.len() + TICKETS).await;
+    let cluster = restore_and_check(folder.path(), &verified, keys.len() + TICKETS + further_keys).await;
     let client = connect(&cluster, "").await;
     check_pages_and_skip(&client).await;
     check_tickets(&client, folder.path()).await;
     check_single_keys(&client, folder.path()).await;
     check_timers(&client, Origin::Backup).await;
+    cluster
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_backup_of_0_1_6_has_an_end_time_and_is_restored() {
-    assert_has_an_end_time_and_is_restored("0.1.6").await;
+    assert_has_an_end_time_and_is_restored("0.1.6", 0).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_backup_of_0_1_7_has_an_end_time_and_is_restored() {
-    assert_has_an_end_time_and_is_restored("0.1.7").await;
+    assert_has_an_end_time_and_is_restored("0.1.7", 0).await;
+}
+
+/// Release 0.1.8 is the first to write manifest format 3, and shards at level 6.
+#[tokio::test]
+async fn a_backup_of_0_1_8_is_restored_with_its_bounded_increments() {
+    let cluster = assert_has_an_end_time_and_is_restored("0.1.8", COUNTERS).await;
+    check_bounds(&connect(&cluster, "").await).await;
 }

@@ -122,12 +122,16 @@ async fn check_all(cluster: &TestCluster, folder: &Path) -> Client {
 }
 
 /// Commits a transaction that writes to every shard. This also checks that the locks of the fixture's undecided
-/// transaction get released, because the new transaction has preconditions on the locked keys.
+/// transactions get released, because the new transaction has preconditions on the keys with write locks, and writes
+/// the key with shared read locks (from release 0.1.8).
 async fn write(client: &Client, folder: &Path) {
     let listed = listed(folder);
     let mut transaction = Transaction::new();
     for key in tags(folder).iter().map(|tag| format!("{tag}undecided")) {
         transaction = transaction.require(&key, Revision(listed[&key]["revision"].as_u64().unwrap()));
+    }
+    for tag in tags(folder) {
+        transaction = transaction.put(format!("app/{tag}shared"), "since");
     }
     client.transact((0..40).fold(transaction, |all, number| all.put(format!("app/{number}"), "since"))).await.unwrap();
 }
@@ -159,7 +163,7 @@ async fn assert_opens_intact(release: &str, engine: &str) {
         drop(cluster);
         let cluster = start(folder).await;
         let client = check_all(&cluster, folder).await;
-        assert_eq!(client.scan_prefix("app/").await.unwrap().len(), 41);
+        assert_eq!(client.scan_prefix("app/").await.unwrap().len(), 44);
         assert_eq!(client.increment("counter", 1).await.unwrap(), 43);
     };
     tokio::time::timeout(5 * WAIT, whole).await.expect("the test does not hang");
@@ -214,6 +218,13 @@ async fn a_cluster_of_0_1_6_opens_intact() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_of_0_1_7_opens_intact() {
     assert_opens_intact("0.1.7", "files").await;
+}
+
+/// The fixture has two undecided transactions that share a read lock. `check_keys` fails if either one's writes appear.
+#[tokio::test]
+async fn a_cluster_of_0_1_8_opens_intact_and_releases_its_shared_read_locks() {
+    assert_opens_intact("0.1.8", "files").await;
 }

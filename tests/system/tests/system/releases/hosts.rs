@@ -8,6 +8,7 @@ use kv_server::{Config, Host, testing::TestCluster};
 use kv_tests::harness::until;
 
 use super::{
+    bounds::check_bounds,
     data::{WAIT, check, unpack, until_newest_level},
     pages::{check_pages_and_skip, check_stored_pages},
     tickets::{check_single_keys, check_tickets},
@@ -114,7 +115,7 @@ async fn a_cluster_of_0_1_5_with_a_host_opens_with_its_tickets_for_single_keys()
     check_timers(&client, Origin::Directories).await;
 }
 
-async fn assert_opens_with_limits_and_a_file_set_aside(release: &str) {
+async fn assert_opens_with_limits_and_a_file_set_aside(release: &str, check_more: impl AsyncFnOnce(&Client)) {
     let folder = unpack(&format!("{release}/hosts"));
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
     let limits = read("2/limits");
@@ -126,15 +127,22 @@ async fn assert_opens_with_limits_and_a_file_set_aside(release: &str) {
     check_single_keys(&client, folder.path()).await;
     check_timers(&client, Origin::Directories).await;
     assert_eq!(read("2/set-aside/map"), "foreign\n");
+    check_more(&client).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_6_with_a_host_opens_with_its_limits_and_a_file_set_aside() {
-    assert_opens_with_limits_and_a_file_set_aside("0.1.6").await;
+    assert_opens_with_limits_and_a_file_set_aside("0.1.6", async |_| {}).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_of_0_1_7_with_a_host_opens_with_its_limits_and_a_file_set_aside() {
-    assert_opens_with_limits_and_a_file_set_aside("0.1.7").await;
+    assert_opens_with_limits_and_a_file_set_aside("0.1.7", async |_| {}).await;
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_8_with_a_host_opens_with_its_bounded_increments_and_rejections() {
+    assert_opens_with_limits_and_a_file_set_aside("0.1.8", check_bounds).await;
 }

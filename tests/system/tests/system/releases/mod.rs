@@ -1,6 +1,7 @@
 //! Checks that the data directories and backups of every release still open with all their data.
 
 mod backups;
+mod bounds;
 mod clusters;
 mod compression;
 mod data;
