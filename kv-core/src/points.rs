@@ -210,6 +210,8 @@ points! {
     OverwroteAcrossSegments: "a Raft entry overwrote entries stored in an earlier WAL segment",
     CorruptStampTolerated: "WAL recovery accepted a block with corrupt sector stamps but valid checksums",
     TornBlockCut: "recovery truncated a torn block at the end of the WAL",
+    EntriesCopied: "live Raft entries were copied out of the oldest WAL segment in order to free it",
+    EntryCopyRecovered: "WAL recovery used the copy of a Raft entry whose original segment was recycled",
     SegmentOpenedAtStart: "a node crashed between closing a WAL segment and writing the next segment's first block",
     SegmentHalfMade: "WAL recovery found a partially created segment",
     SegmentRemoved: "an obsolete WAL segment was deleted instead of recycled because there were enough spares",

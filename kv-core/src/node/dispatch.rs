@@ -441,7 +441,7 @@ impl Node {
         self.lifecycle.synced(report.number, cx.outputs);
         self.user_sync.synced(report.number, cx.outputs);
 
-        // The WAL can't free its oldest segment while these shards still have entries in it.
+        // The WAL can't free its old segments while these shards still have entries in them.
         for shard in &report.pinned_by {
             self.replicas.work_on(*shard, cx, |replica, cx| replica.force_truncate_log(cx));
         }

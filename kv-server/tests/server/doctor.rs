@@ -68,7 +68,7 @@ async fn a_healthy_cluster_has_no_finding_and_each_one_goes_with_its_cause() {
     faults.fill_disk(false);
     until(async || admin.set("repair-paused", "true").await.and(admin.hold_upgrade().await)).await;
     wait_for_finding(&client, "repairs-off", "").await;
-    wait_for_finding(&client, "versions", "held at level 6").await;
+    wait_for_finding(&client, "versions", "held at level 7").await;
     until(async || admin.unset("repair-paused").await.and(admin.finish_upgrade().await)).await;
     cluster.partition(&[1], &[2]).unwrap();
     wait_for_finding(&client, "links", "can't reach node").await;

@@ -21,7 +21,7 @@ use crate::{
 
 /// The newest data directory format that this version can read and write. It is incremented when the on-disk data
 /// changes.
-pub const DATA_FORMAT: u32 = 6;
+pub const DATA_FORMAT: u32 = 7;
 /// The identity file's format number for a node that takes part in bootstrapping its cluster. Nodes that join later use
 /// [`JOINER_FORMAT`]. Release 0.1.0 doesn't support joining, and thus rejects their data directories without modifying
 /// them.

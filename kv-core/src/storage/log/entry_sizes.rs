@@ -19,12 +19,12 @@ impl EntrySizes {
     /// Updates the sizes for a WAL record that was already applied to `table`.
     pub(super) fn count_record(&mut self, record: &Record, table: &ShardTable) {
         let sizes = self.shards.entry(record.shard()).or_default();
-        if let Record::Entry { entry, .. } = record {
+        if let Record::Entry { entry, .. } | Record::EntryCopy { entry, .. } = record {
             sizes.push_back(u32::try_from(entry.data.len()).unwrap_or(u32::MAX));
         }
 
-        // When an entry is overwritten, the oldest size is removed instead of that entry's, which is close enough for
-        // an estimate.
+        // When an entry is overwritten or copied, the oldest size is removed instead of that entry's, which is close
+        // enough for an estimate.
         let live = table.rows.get(&record.shard()).map_or(0, |row| row.last.0.saturating_sub(row.boundary.index.0));
         while sizes.len() as u64 > live {
             sizes.pop_front();

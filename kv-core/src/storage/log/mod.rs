@@ -18,6 +18,7 @@
 //!   it is at or below a truncation point (boundary) that is recorded in a later segment, at the latest in that
 //!   segment's table. Every block names the oldest segment that must exist. A segment is only recycled after a synced
 //!   block has named a later one, so a missing segment is always detected.
+//! - Entries that their shard can't release are [copied](copy_forward) into the newest segment.
 //!
 //! The WAL's *level* is the feature level that a build needs in order to read it. Each batch declares the level of its
 //! records. Starting with the first batch that needs a level, all blocks carry that level as their format version. An
@@ -37,6 +38,7 @@
 //! would have to wait for the compression.
 
 mod block;
+mod copy_forward;
 pub(crate) mod entry_data;
 mod entry_sizes;
 mod error;
@@ -71,7 +73,7 @@ pub struct LogSettings {
     /// of all shards.
     pub segment_bytes: usize,
     /// Soft limit on the total size of the WAL segments in use, in bytes. Above half of this limit, each `LogReport`
-    /// lists the shards that still need the oldest segment.
+    /// lists the shards that still need the old segments. Above three quarters, the WAL copies their entries.
     pub log_bytes_max: u64,
     /// Maximum number of spare WAL segments kept for reuse. Spares are useful because a checkpoint frees many segments
     /// at a time, and creating a segment costs as much as an extra write of its full size. Additional freed segments
@@ -132,6 +134,8 @@ pub struct Log<D> {
     /// written while the main buffer, `block`, holds a pending batch.
     control_block: BlockBuffer,
     scratch: Vec<u8>,
+    /// After a failure to read the oldest segment, no entries are copied until the WAL has reached this segment.
+    copying_resumes_at: SegmentNumber,
     failed: bool,
 }
 
@@ -230,6 +234,15 @@ impl<D: LogDisk> Log<D> {
 
         // The flag is only cleared at the end, so any error below makes the WAL reject further batches.
         self.failed = true;
+        self.copy_forward()?;
+        let begins_segment = self.write_batch(batch)?;
+        self.failed = false;
+        Ok(self.report(batch, begins_segment))
+    }
+
+    /// Writes and fsyncs one block, and recycles segments that are no longer needed. Returns whether the block starts a
+    /// new segment.
+    fn write_batch(&mut self, batch: &LogBatch) -> Result<bool, LogError> {
         self.encode(batch)?;
 
         // A block never spans two segments, and each segment reserves space for its closing block.
@@ -265,8 +278,7 @@ impl<D: LogDisk> Log<D> {
             self.tail.offset + CLOSE_BYTES <= self.settings.segment_bytes,
             "a segment keeps room for the block that closes it"
         );
-        self.failed = false;
-        Ok(self.report(batch, begins_segment))
+        Ok(begins_segment)
     }
 
     /// Preallocates the next WAL segment if there is no spare, so that an append doesn't have to. Call this when idle.
@@ -334,11 +346,19 @@ impl<D: LogDisk> Log<D> {
         tail: Tail,
         spares: VecDeque<SegmentNumber>,
     ) -> Self {
-        let block = BlockBuffer::default();
-        let control_block = BlockBuffer::default();
-        let scratch = Vec::new();
-        let mut log =
-            Self { disk, settings, table, oldest, tail, spares, block, control_block, scratch, failed: false };
+        let mut log = Self {
+            disk,
+            settings,
+            table,
+            oldest,
+            tail,
+            spares,
+            block: BlockBuffer::default(),
+            control_block: BlockBuffer::default(),
+            scratch: Vec::new(),
+            copying_resumes_at: oldest,
+            failed: false,
+        };
         log.encode_table();
         log
     }
@@ -437,22 +457,38 @@ impl<D: LogDisk> Log<D> {
         Ok(())
     }
 
+    /// Returns the total size in bytes of the segments from `first` to the current one.
+    fn bytes_from(&self, first: SegmentNumber) -> u64 {
+        (self.tail.segment.0 - first.0 + 1) * self.settings.segment_bytes as u64
+    }
+
+    /// Returns the shards that need the oldest segment, followed by all others that keep the WAL above half of its
+    /// limit. Asking only the former to release their entries would never reach the others if one of them is stuck.
+    fn shards_with_old_entries(&self) -> Vec<ShardId> {
+        let young_segments = (self.settings.log_bytes_max / 2 / self.settings.segment_bytes as u64).max(1);
+        let last_old = SegmentNumber(self.tail.segment.0.saturating_sub(young_segments)).max(self.oldest);
+        let mut shards: Vec<_> = self.table.shards_with_entries_in(last_old).collect();
+        shards.sort_by_key(|shard| self.table.rows[shard].oldest_segment());
+        shards
+    }
+
     fn report(&self, batch: &LogBatch, begins_segment: bool) -> LogReport {
         let segments = self.tail.segment.0 - self.oldest.0 + 1;
-        let bytes = segments * self.settings.segment_bytes as u64;
+        let bytes = self.bytes_from(self.oldest);
         let is_too_large =
             bytes > self.settings.log_bytes_max / 2 || (batch.is_disk_full && segments > FULL_DISK_SEGMENTS);
 
         // Checkpoints can't free the current segment, so don't request any if it is the only one.
         let pinned = is_too_large && self.oldest < self.tail.segment;
-        let pinned_by = if pinned { self.table.shards_with_entries_in(self.oldest).collect() } else { Vec::new() };
+        let pinned_by = if pinned { self.shards_with_old_entries() } else { Vec::new() };
         let wants_meta_checkpoint = begins_segment
             && segments > META_SEGMENTS_MAX
             && self.table.shards_with_entries_in(self.oldest).any(|shard| shard == META_SHARD);
 
         // Shards that were asked to release the oldest segment will write a record once they have. Writing empty blocks
         // until then would only use up the last segment.
-        let waits_for_shards = batch.is_disk_full && !pinned_by.is_empty();
+        let waits_for_shards =
+            batch.is_disk_full && pinned && self.table.shards_with_entries_in(self.oldest).next().is_some();
         let can_shrink = self.spares.len() > 1 || (segments > FULL_DISK_SEGMENTS && !waits_for_shards);
 
         LogReport {

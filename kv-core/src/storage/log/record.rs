@@ -2,7 +2,7 @@
 //!
 //! Recovery replays the records from oldest to newest into one [`RecoveredShard`] per shard. A later record supersedes
 //! an earlier one. An entry replaces all of its shard's entries at or above its index. A snapshot install discards all
-//! of its shard's earlier entries.
+//! of its shard's earlier entries. A copy of an entry changes nothing, except that the original is no longer needed.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +46,8 @@ pub struct LogReport {
     /// Whether appending another batch would let the WAL release disk space. This is only possible while the WAL is
     /// larger than the minimum that it keeps on a full disk.
     pub can_shrink: bool,
-    /// The shards that still need the oldest WAL segment, and so prevent it from being recycled. Only filled in if the
-    /// WAL exceeds half of its size limit, or has to shrink because the disk is full.
+    /// The shards whose entries keep the WAL above half of its size limit, starting with those that need the oldest
+    /// segment. On a full disk, the WAL has to shrink further, and always lists the shards that need that segment.
     pub pinned_by: Vec<ShardId>,
     /// Whether the meta shard should checkpoint in order to release the oldest WAL segment. This is not urgent, so it
     /// is only requested once per new segment.
@@ -78,6 +78,14 @@ pub enum Record {
         /// The shard whose Raft log the entry belongs to.
         shard: ShardId,
         /// The Raft log entry to append.
+        entry: LogEntry,
+    },
+    /// Repeats a live Raft log entry, so that the older segment that holds the original can be recycled. Only the WAL
+    /// itself writes such records.
+    EntryCopy {
+        /// The shard whose Raft log the entry belongs to.
+        shard: ShardId,
+        /// The Raft log entry, unchanged.
         entry: LogEntry,
     },
     /// Updates a replica's term, vote and commit index.
@@ -119,6 +127,7 @@ impl Record {
         match self {
             Self::Create { shard, .. }
             | Self::Entry { shard, .. }
+            | Self::EntryCopy { shard, .. }
             | Self::HardState { shard, .. }
             | Self::Boundary { shard, .. }
             | Self::Install { shard, .. }
@@ -135,6 +144,7 @@ impl Record {
             // node from starting.
             Self::Entry { entry, .. } if entry.kind == EntryKind::Commands => level_of(&entry.data).min(Level::NEWEST),
             Self::Entry { .. } => Level::MEMBERS,
+            Self::EntryCopy { .. } => Level::ENTRY_COPIES,
             // A replica created at bootstrap starts after index 1, whereas one that is added later starts with an empty
             // log.
             Self::Create { boundary, .. } if boundary.index == LogIndex(0) => Level::MEMBERS,
@@ -146,7 +156,7 @@ impl Record {
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         match self {
-            Self::Entry { entry, .. } => 64 + entry.data.len() + entry.context.len(),
+            Self::Entry { entry, .. } | Self::EntryCopy { entry, .. } => 64 + entry.data.len() + entry.context.len(),
             Self::HardState { .. } | Self::Tombstone { .. } => 64,
             Self::Create { boundary, .. } | Self::Boundary { boundary, .. } => {
                 128 + boundary.configuration.bytes_about()

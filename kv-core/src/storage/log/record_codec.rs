@@ -9,6 +9,7 @@
 //! | 4 | install | index, term, configuration, staging (16 bytes), digest (16 bytes) |
 //! | 5 | tombstone | replica |
 //! | 6 | create | replica, hard state, boundary |
+//! | 7 | entry copy, from level 7 | as in an entry |
 //!
 //! A kind byte is never reused for a different type of record.
 
@@ -31,6 +32,7 @@ const BOUNDARY: u8 = 3;
 const INSTALL: u8 = 4;
 const TOMBSTONE: u8 = 5;
 const CREATE: u8 = 6;
+const ENTRY_COPY: u8 = 7;
 
 /// Encodes a record and appends it to a WAL block. Only the small fields go through `scratch`, so an entry's data is
 /// copied just once.
@@ -42,8 +44,8 @@ pub(crate) fn put_record(record: &Record, block: &mut BlockBuffer, scratch: &mut
     };
 
     match record {
-        Record::Entry { shard, entry } => {
-            head(scratch, ENTRY, *shard);
+        Record::Entry { shard, entry } | Record::EntryCopy { shard, entry } => {
+            head(scratch, if matches!(record, Record::Entry { .. }) { ENTRY } else { ENTRY_COPY }, *shard);
             put_varint(scratch, entry.index.0);
             put_varint(scratch, entry.term.0);
             put_u8(scratch, entry_kind_byte(entry.kind));
@@ -94,6 +96,7 @@ fn read_record(reader: &mut Reader) -> Result<Record, CodecError> {
     let shard = ShardId(reader.varint()?);
     Ok(match kind {
         ENTRY => Record::Entry { shard, entry: read_entry(reader)? },
+        ENTRY_COPY => Record::EntryCopy { shard, entry: read_entry(reader)? },
         HARD_STATE => Record::HardState { shard, hard_state: read_hard_state(reader)? },
         BOUNDARY => Record::Boundary { shard, boundary: read_boundary(reader)? },
         INSTALL => Record::Install { shard, install: read_install(reader)? },
@@ -213,7 +216,7 @@ mod tests {
     fn records() -> impl Strategy<Value = Record> {
         let fields = (numbers(), numbers(), numbers(), numbers(), any::<u128>(), configurations(), 0..3_usize);
         let data = (any::<Vec<u8>>(), prop::collection::vec(any::<u8>(), 0..2_000));
-        (0..6, fields, data).prop_map(|(kind, (shard, a, b, c, wide, configuration, entry_kind), (context, data))| {
+        (0..7, fields, data).prop_map(|(kind, (shard, a, b, c, wide, configuration, entry_kind), (context, data))| {
             let shard = ShardId(shard);
             let hard_state = HardState { term: Term(a), vote: ReplicaId(b), commit: LogIndex(c) };
             let boundary = Boundary { index: LogIndex(a), term: Term(b), configuration: configuration.clone() };
@@ -221,12 +224,11 @@ mod tests {
             let term = Term(b);
 
             match kind {
-                0 => {
+                0 | 6 => {
+                    let is_copy = kind == 6;
                     let kind = [EntryKind::Commands, EntryKind::Configuration, EntryKind::ConfigurationV2][entry_kind];
-                    Record::Entry {
-                        shard,
-                        entry: LogEntry { index, term, kind, context: context.into(), data: data.into() },
-                    }
+                    let entry = LogEntry { index, term, kind, context: context.into(), data: data.into() };
+                    if is_copy { Record::EntryCopy { shard, entry } } else { Record::Entry { shard, entry } }
                 }
                 1 => Record::HardState { shard, hard_state },
                 2 => Record::Boundary { shard, boundary },
@@ -239,6 +241,14 @@ mod tests {
                 _ => Record::Create { shard, replica: ReplicaId(c), hard_state, boundary },
             }
         })
+    }
+
+    #[test]
+    fn an_entry_copy_has_golden_bytes() {
+        let (context, data) = (Bytes::from_static(b"c"), Bytes::from_static(b"da"));
+        let entry = LogEntry { index: LogIndex(4), term: Term(5), kind: EntryKind::Commands, context, data };
+        let read: Vec<_> = read_records(Bytes::from_static(b"\x07\x03\x04\x05\x00\x01c\x02da")).collect();
+        assert_eq!(read, [Ok(Record::EntryCopy { shard: ShardId(3), entry })]);
     }
 
     proptest! {

@@ -91,6 +91,8 @@ struct Entries {
     /// The index of the first entry in `entries`. If there are none, this is the shard's last index plus one.
     first: u64,
     entries: VecDeque<LogEntry>,
+    /// The copies of entries below `first`, whose originals were in segments that no longer exist.
+    copies: BTreeMap<LogIndex, LogEntry>,
     data: EntryData,
     /// Number of bytes of entry data read since the shard's log was last truncated.
     data_bytes: usize,
@@ -354,6 +356,11 @@ impl Recovery {
                     entries.push(entry);
                 }
             }
+            Record::EntryCopy { shard, entry } => {
+                if let Some(entries) = self.entries.get_mut(&shard).filter(|_| !is_discarded(shard, entry.index)) {
+                    entries.add_copy(entry);
+                }
+            }
             Record::Boundary { shard, boundary } => {
                 if let Some(entries) = self.entries.get_mut(&shard) {
                     entries.truncate_prefix(boundary.index);
@@ -436,7 +443,9 @@ impl Recovery {
 
         let mut shards = BTreeMap::new();
         for (shard, row) in &self.table.rows {
-            let entries = self.entries.remove(shard).unwrap_or_else(|| Entries::new(0));
+            let mut entries = self.entries.remove(shard).unwrap_or_else(|| Entries::new(0));
+            entries.prepend_copies();
+
             // Every entry from the truncation point to the last index must have been read. Otherwise an entry that is
             // still needed was in a segment that no longer exists.
             let complete = entries.first.checked_sub(1) == Some(row.boundary.index.0)
@@ -475,16 +484,12 @@ impl Recovery {
 
 impl Entries {
     fn new(first: u64) -> Self {
-        Self { first, entries: VecDeque::new(), data: EntryData::default(), data_bytes: 0 }
+        Self { first, entries: VecDeque::new(), copies: BTreeMap::new(), data: EntryData::default(), data_bytes: 0 }
     }
 
     /// Appends an entry, first removing any entries at or above its index. The entry must not leave a gap in the log.
     fn push(&mut self, mut entry: LogEntry) {
-        // The data is a slice of the block's payload. Copy it, so that a single entry does not keep the whole block in
-        // memory.
-        entry.data = self.data.copy(&entry.data, self.data_bytes);
-        self.data_bytes += entry.data.len();
-
+        self.detach_data(&mut entry);
         match entry.index.0.checked_sub(self.first).and_then(|position| usize::try_from(position).ok()) {
             // Remove any entries from this index on, which a later leader overwrote.
             Some(position) => self.entries.truncate(position),
@@ -492,15 +497,41 @@ impl Entries {
                 // The entry overwrites one from a segment that no longer exists, and therefore all entries read so far.
                 self.first = entry.index.0;
                 self.entries.clear();
+                self.copies.split_off(&entry.index);
             }
         }
         self.entries.push_back(entry);
+    }
+
+    /// Keeps the copy of an entry, unless its original was read.
+    fn add_copy(&mut self, mut entry: LogEntry) {
+        if entry.index.0 < self.first {
+            self.detach_data(&mut entry);
+            self.copies.insert(entry.index, entry);
+        }
+    }
+
+    /// Moves the copies that directly precede the first entry to the start of the log.
+    fn prepend_copies(&mut self) {
+        while let Some(entry) = self.first.checked_sub(1).and_then(|index| self.copies.remove(&LogIndex(index))) {
+            point!(EntryCopyRecovered);
+            self.first = entry.index.0;
+            self.entries.push_front(entry);
+        }
+    }
+
+    /// Copies an entry's data out of its block's payload, so that a single entry does not keep the whole block in
+    /// memory.
+    fn detach_data(&mut self, entry: &mut LogEntry) {
+        entry.data = self.data.copy(&entry.data, self.data_bytes);
+        self.data_bytes += entry.data.len();
     }
 
     /// Removes all entries with an index at or below `boundary`.
     fn truncate_prefix(&mut self, boundary: LogIndex) {
         let gone = usize::try_from(boundary.0.saturating_add(1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.entries.drain(..gone.min(self.entries.len()));
+        self.copies.extract_if(..=boundary, |_, _| true).for_each(drop);
 
         // Start a new chunk, so that later entries don't keep the removed ones in memory.
         self.data = EntryData::default();

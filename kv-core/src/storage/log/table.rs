@@ -46,10 +46,25 @@ pub(crate) struct Row {
     pub(crate) install: Option<Install>,
     /// The index of the shard's last log entry, or of the truncation point if the log is empty.
     pub(crate) last: LogIndex,
-    /// The segments that hold this shard's live entries (those that are neither truncated nor overwritten), each with
-    /// the index of its last live entry, in ascending order. This is not stored on disk: recovery recomputes it.
-    live_segments: VecDeque<(SegmentNumber, LogIndex)>,
+    /// The locations of this shard's live entries (those that are neither truncated nor overwritten), in ascending
+    /// order of index. Copies may be in later segments than the entries that follow them. This is not stored on disk:
+    /// recovery recomputes it.
+    runs: VecDeque<Run>,
 }
+
+/// Consecutive live entries of one shard that are stored in the same segment. A run starts after the previous run, or
+/// after the shard's truncation point.
+#[derive(Clone, Copy, Debug)]
+struct Run {
+    segment: SegmentNumber,
+    last: LogIndex,
+    /// Total size of the copies that were added to the run, in bytes.
+    copied_bytes: usize,
+}
+
+/// The location that recovery assumes for entries from before the WAL's first segment, until it finds them truncated,
+/// overwritten or copied.
+const RECYCLED: SegmentNumber = SegmentNumber(0);
 
 impl ShardTable {
     /// Validates and applies the records of one block, which is stored in `segment`.
@@ -79,13 +94,24 @@ impl ShardTable {
 
     /// Returns the shards that have live entries in segment `oldest` or an earlier one.
     pub(crate) fn shards_with_entries_in(&self, oldest: SegmentNumber) -> impl Iterator<Item = ShardId> {
-        let holds = move |row: &Row| row.live_segments.front().is_some_and(|(segment, _)| *segment <= oldest);
+        let holds = move |row: &Row| row.runs.iter().any(|run| run.segment <= oldest);
         self.rows.iter().filter(move |(_, row)| holds(row)).map(|(shard, _)| *shard)
     }
 
     /// Returns the oldest segment that holds a live entry of any shard.
     pub(crate) fn oldest_live_segment(&self) -> Option<SegmentNumber> {
-        self.rows.values().filter_map(|row| row.live_segments.front()).map(|(segment, _)| *segment).min()
+        self.rows.values().filter_map(Row::oldest_segment).min()
+    }
+
+    /// Returns the segment that holds a shard's entry at `index`, or `None` if the shard has no such live entry.
+    pub(crate) fn segment_of(&self, shard: ShardId, index: LogIndex) -> Option<SegmentNumber> {
+        let row = self.rows.get(&shard)?;
+        row.position_of(index).map(|position| row.runs[position].segment)
+    }
+
+    /// Returns an upper bound on the total size of the live entries that are copies, in bytes.
+    pub(crate) fn copied_bytes(&self) -> usize {
+        self.rows.values().flat_map(|row| &row.runs).map(|run| run.copied_bytes).sum()
     }
 
     /// Returns whether the two tables are equal in all fields that are stored on disk.
@@ -117,8 +143,7 @@ impl ShardTable {
             let last = boundary.index;
             let hard_state = *hard_state;
             let boundary = boundary.clone();
-            let row =
-                Row { replica: *replica, hard_state, boundary, install: None, last, live_segments: VecDeque::new() };
+            let row = Row { replica: *replica, hard_state, boundary, install: None, last, runs: VecDeque::new() };
             self.rows.insert(shard, row);
             return Ok(());
         }
@@ -126,6 +151,7 @@ impl ShardTable {
         let row = self.rows.get_mut(&shard).ok_or("a record of a shard that has no replica here")?;
         match record {
             Record::Entry { entry, .. } => row.apply_entry(entry.index, segment)?,
+            Record::EntryCopy { entry, .. } => row.apply_copy(entry.index, record.bytes_about(), segment)?,
             Record::HardState { hard_state, .. } => row.apply_hard_state(hard_state)?,
             Record::Boundary { boundary, .. } => row.apply_boundary(boundary)?,
             Record::Install { install, .. } => row.apply_install(install)?,
@@ -166,16 +192,19 @@ impl ShardTable {
         let mut table = Self::default();
         for _ in 0..reader.count(10)? {
             let shard = ShardId(reader.varint()?);
-            let row = Row {
+            let mut row = Row {
                 replica: ReplicaId(reader.varint()?),
                 hard_state: read_hard_state(&mut reader)?,
                 boundary: read_boundary(&mut reader)?,
                 last: LogIndex(reader.varint()?),
                 install: reader.option(read_install)?,
-                live_segments: VecDeque::new(),
+                runs: VecDeque::new(),
             };
             if row.last < row.boundary.index || row.hard_state.commit > row.last {
                 return Err(CodecError("a last entry at or above boundary and commit index"));
+            }
+            if row.last > row.boundary.index {
+                row.runs.push_back(Run { segment: RECYCLED, last: row.last, copied_bytes: 0 });
             }
             table.rows.insert(shard, row);
         }
@@ -189,6 +218,21 @@ impl ShardTable {
 }
 
 impl Row {
+    /// Returns the oldest segment that holds a live entry of this shard.
+    pub(crate) fn oldest_segment(&self) -> Option<SegmentNumber> {
+        self.runs.iter().map(|run| run.segment).min()
+    }
+
+    /// Returns the position of the run that contains the entry at `index`, or `None` if that entry is not live.
+    fn position_of(&self, index: LogIndex) -> Option<usize> {
+        (self.boundary.index < index && index <= self.last).then(|| self.runs.partition_point(|run| run.last < index))
+    }
+
+    /// Returns the index after which the run at `position` starts.
+    fn index_before(&self, position: usize) -> LogIndex {
+        position.checked_sub(1).map_or(self.boundary.index, |previous| self.runs[previous].last)
+    }
+
     fn apply_entry(&mut self, index: LogIndex, segment: SegmentNumber) -> Result<(), &'static str> {
         if index <= self.boundary.index {
             return Err("an entry at or below the shard's boundary");
@@ -198,27 +242,46 @@ impl Row {
         }
 
         // Overwritten entries are no longer live, whichever segment they are in.
-        while let Some((held, last)) = self.live_segments.pop_back() {
-            point!(OverwroteAcrossSegments if last >= index && held < segment);
-            if last < index {
-                self.live_segments.push_back((held, last));
-                break;
-            }
+        while let Some(run) = self.runs.pop_back_if(|run| run.last >= index) {
+            point!(OverwroteAcrossSegments if run.segment < segment);
 
             // The segment is still needed if it also has live entries below the overwritten ones.
-            let below = self.live_segments.back().map_or(self.boundary.index, |(_, last)| *last);
-            if below.0 < index.0 - 1 {
-                self.live_segments.push_back((held, LogIndex(index.0 - 1)));
-                break;
+            if self.index_before(self.runs.len()).0 < index.0 - 1 {
+                self.runs.push_back(Run { last: LogIndex(index.0 - 1), ..run });
             }
         }
 
-        match self.live_segments.back_mut() {
-            Some((held, last)) if *held == segment => *last = index,
-            _ => self.live_segments.push_back((segment, index)),
+        match self.runs.back_mut() {
+            Some(run) if run.segment == segment => run.last = index,
+            _ => self.runs.push_back(Run { segment, last: index, copied_bytes: 0 }),
         }
         self.last = index;
-        self.assert_live_segments();
+        self.assert_runs();
+        Ok(())
+    }
+
+    /// Records that the live entry at `index`, whose size is `bytes`, is now stored in `segment`.
+    fn apply_copy(&mut self, index: LogIndex, bytes: usize, segment: SegmentNumber) -> Result<(), &'static str> {
+        let mut position = self.position_of(index).ok_or("a copy of an entry that the shard's log does not have")?;
+        let run = self.runs[position];
+
+        // Take the entry out of its run, which may continue on either side.
+        if run.last == index {
+            self.runs.remove(position);
+        }
+        if self.index_before(position).0 < index.0 - 1 {
+            self.runs.insert(position, Run { last: LogIndex(index.0 - 1), ..run });
+            position += 1;
+        }
+
+        match position.checked_sub(1).map(|previous| &mut self.runs[previous]) {
+            Some(previous) if previous.segment == segment => {
+                previous.last = index;
+                previous.copied_bytes += bytes;
+            }
+            _ => self.runs.insert(position, Run { segment, last: index, copied_bytes: bytes }),
+        }
+        self.assert_runs();
         Ok(())
     }
 
@@ -245,23 +308,20 @@ impl Row {
         // A truncation point implies a durable checkpoint at or above it, so a snapshot install below it is complete.
         self.install.take_if(|install| install.index < new.index);
 
-        while self.live_segments.front().is_some_and(|(_, last)| *last <= new.index) {
-            self.live_segments.pop_front();
+        while self.runs.front().is_some_and(|run| run.last <= new.index) {
+            self.runs.pop_front();
         }
         self.boundary = new.clone();
-        self.assert_live_segments();
+        self.assert_runs();
         Ok(())
     }
 
-    /// Asserts that `live_segments` is consistent with the shard's log: it ends at the last entry and, in debug builds,
-    /// lists no segment that holds only truncated entries.
-    fn assert_live_segments(&self) {
-        assert!(
-            self.live_segments.back().is_none_or(|(_, last)| *last == self.last),
-            "the last entry holds its segment"
-        );
+    /// Asserts that `runs` is consistent with the shard's log: it ends at the last entry and, in debug builds, lists no
+    /// segment that holds only truncated entries.
+    fn assert_runs(&self) {
+        assert!(self.runs.back().is_none_or(|run| run.last == self.last), "the last entry holds its segment");
         debug_assert!(
-            self.live_segments.front().is_none_or(|(_, last)| *last > self.boundary.index),
+            self.runs.front().is_none_or(|run| run.last > self.boundary.index),
             "no entry that was given up holds a segment"
         );
     }
@@ -274,7 +334,7 @@ impl Row {
         self.boundary = Boundary { index, term, configuration };
         self.install = Some(install.clone());
         self.last = index;
-        self.live_segments.clear();
+        self.runs.clear();
         Ok(())
     }
 }
@@ -294,7 +354,7 @@ mod tests {
     }
 
     fn records() -> impl Strategy<Value = Record> {
-        (0..6, 0..2_u64, numbers(), numbers(), numbers()).prop_map(|(kind, shard, a, b, c)| {
+        (0..8, 0..2_u64, numbers(), numbers(), numbers()).prop_map(|(kind, shard, a, b, c)| {
             let shard = ShardId(shard);
             let index = LogIndex(a);
             let term = Term(b);
@@ -315,7 +375,8 @@ mod tests {
                 _ => {
                     let context = Bytes::new();
                     let data = Bytes::new();
-                    Record::Entry { shard, entry: LogEntry { index, term, kind: Default::default(), context, data } }
+                    let entry = LogEntry { index, term, kind: Default::default(), context, data };
+                    if kind == 5 { Record::EntryCopy { shard, entry } } else { Record::Entry { shard, entry } }
                 }
             }
         })

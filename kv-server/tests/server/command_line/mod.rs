@@ -160,7 +160,7 @@ fn the_version_names_commit_and_data_format() {
     assert!(output.starts_with(concat!("kv-server ", env!("CARGO_PKG_VERSION"))), "{output}");
     // The binary includes its commit hash only if it was built in a git checkout.
     let commit = option_env!("KV_COMMIT").unwrap_or("unknown");
-    assert!(output.contains(&format!("(commit {commit}, data format 6)")), "{output}");
+    assert!(output.contains(&format!("(commit {commit}, data format 7)")), "{output}");
 }
 
 #[test]

@@ -25,6 +25,7 @@ pub fn add(recovered: &mut Recovered, batch: &LogBatch) {
                 found.entries.retain(|other| other.index < entry.index);
                 found.entries.push(entry.clone());
             }
+            Record::EntryCopy { .. } => {}
             Record::HardState { hard_state, .. } => found.hard_state = *hard_state,
             Record::Boundary { boundary, .. } => {
                 found.entries.retain(|entry| entry.index > boundary.index);

@@ -169,7 +169,7 @@ impl Formatter {
                 }
                 Record::Boundary { boundary, .. } => parts.push(format!("log given up to {}", boundary.index)),
                 Record::Install { install, .. } => parts.push(format!("install {}@{}", install.index, install.term)),
-                Record::Create { .. } | Record::Entry { .. } | Record::Tombstone { .. } => {}
+                Record::Create { .. } | Record::Entry { .. } | Record::EntryCopy { .. } | Record::Tombstone { .. } => {}
             }
         }
 

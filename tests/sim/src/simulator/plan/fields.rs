@@ -88,7 +88,7 @@ impl Plan {
             unaware: often kept;
             cold: miss_percent lost_percent fetch_micros_max;
             operated: async_by_default stops away away_cut_off;
-            members: level older second third fourth fifth upgrades back_percent joins hosted moves stands splits own_splits users settings has_zones zone_nodes kept;
+            members: level older second third fourth fifth sixth upgrades back_percent joins hosted moves stands splits own_splits users settings has_zones zone_nodes kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent
                 shared_percent partitions publish_millis forge_millis;

@@ -4,6 +4,7 @@
 
 // Everything in this module is test code, including the helpers.
 
+mod copies;
 mod corruption;
 mod crashes;
 mod full_disk;

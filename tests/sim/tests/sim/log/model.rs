@@ -3,6 +3,7 @@
 
 use kv_core::{
     configuration::Configuration,
+    level::Level,
     log::{
         Log, LogSettings,
         record::{Install, LogBatch, Record, StagingId},
@@ -30,7 +31,10 @@ proptest! {
 pub(crate) fn run(seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let disk = SimDisk::new();
-    let mut log = Log::create(disk.log(), settings(SEGMENT_BYTES)).unwrap();
+    // With a low limit, the WAL often copies entries while the shards overwrite and truncate them.
+    let settings = LogSettings { log_bytes_max: random.u64(2..=8) * SEGMENT_BYTES as u64, ..settings(SEGMENT_BYTES) };
+    let level = if random.u8(0..4) == 0 { Level::FIRST } else { Level::ENTRY_COPIES };
+    let mut log = Log::create(disk.log(), settings.clone()).unwrap();
     let mut model = Model::default();
     for _ in 0..12 {
         match random.u8(0..4) {
@@ -41,7 +45,7 @@ pub(crate) fn run(seed: u64) {
 
         let mut in_flight = None;
         for _ in 0..30 {
-            let batch = random_batch(&model, &mut random);
+            let batch = LogBatch { level, ..random_batch(&model, &mut random) };
             if random.u8(0..8) == 0 && log.prepare_next().is_err() {
                 break;
             }
@@ -55,11 +59,17 @@ pub(crate) fn run(seed: u64) {
         }
 
         drop(log);
-        (log, model) = restart(&disk, model, in_flight, &mut random);
+        (log, model) = restart(&disk, &settings, model, in_flight, &mut random);
     }
 }
 
-fn restart(disk: &SimDisk, model: Model, in_flight: Option<LogBatch>, random: &mut fastrand::Rng) -> (SimLog, Model) {
+pub(super) fn restart(
+    disk: &SimDisk,
+    settings: &LogSettings,
+    model: Model,
+    in_flight: Option<LogBatch>,
+    random: &mut fastrand::Rng,
+) -> (SimLog, Model) {
     let mut with = model.clone();
     if let Some(batch) = &in_flight {
         with.apply(batch);
@@ -76,7 +86,7 @@ fn restart(disk: &SimDisk, model: Model, in_flight: Option<LogBatch>, random: &m
         }
 
         let single_pass_bytes_max = if random.bool() { 0 } else { u64::MAX };
-        match Log::open(disk.log(), LogSettings { single_pass_bytes_max, ..settings(SEGMENT_BYTES) }) {
+        match Log::open(disk.log(), LogSettings { single_pass_bytes_max, ..settings.clone() }) {
             Ok((log, recovered)) => {
                 assert!(
                     recovered == model.recovered() || recovered == with.recovered(),

@@ -172,6 +172,7 @@ impl Plan {
             self.members.third = self.nodes;
             self.members.fifth = self.nodes;
             self.members.upgrades = 20.0 + 40.0 * rng.f64();
+            self.members.sixth = rng.u64(..self.members.older);
         }
     }
 }

@@ -29,6 +29,8 @@ pub struct Members {
     /// Number of nodes whose older build has level 5, like release 0.1.7, rather than a lower level. A node runs its
     /// older build before it is upgraded, or after it is downgraded.
     pub fifth: u64,
+    /// Number of nodes whose older build has level 6, like release 0.1.8, rather than a lower level.
+    pub sixth: u64,
     /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
     /// Probability, in percent, that a node whose binary is replaced gets an older release instead of the newest one.
@@ -71,6 +73,7 @@ impl Default for Members {
             third: 0,
             fourth: 0,
             fifth: 0,
+            sixth: 0,
             upgrades: 0.0,
             back_percent: 0,
             joins: 0,
@@ -136,6 +139,7 @@ impl Members {
     #[must_use]
     pub fn older_build(&self, node: u64) -> Level {
         let build = match node {
+            _ if node <= self.sixth => Level(6),
             _ if node <= self.fifth => Level(5),
             _ if node <= self.fourth => Level::FOURTH,
             _ if node <= self.third => Level::THIRD,

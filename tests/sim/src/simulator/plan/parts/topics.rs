@@ -29,6 +29,7 @@ impl Plan {
             self.members.third = self.nodes;
             self.members.upgrades = 6.0 + 30.0 * rng.f64();
             self.members.fifth = 0;
+            self.members.sixth = 0;
             self.members.fourth = if rng.bool() { self.nodes } else { 0 };
         }
     }

@@ -183,7 +183,10 @@ impl World {
                 self.trace.mark(self.now, Some(node), || format!("s{shard} installed at {index}"));
                 self.observe_digest(node, place.shard, index, digest);
             }
-            Record::HardState { .. } | Record::Boundary { .. } | Record::Tombstone { .. } => {}
+            Record::EntryCopy { .. }
+            | Record::HardState { .. }
+            | Record::Boundary { .. }
+            | Record::Tombstone { .. } => {}
         }
     }
 }
@@ -230,8 +233,8 @@ fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
         Record::Entry { entry, .. } => [Some(SyncedRecord::Entry { index: entry.index, term: entry.term }), None],
         Record::HardState { hard_state, .. } => [Some(hard(hard_state)), None],
         Record::Install { install, .. } => [Some(SyncedRecord::Boundary { index: install.index }), None],
-        // These records only remove entries that were already on disk. The log's last index doesn't change.
-        Record::Boundary { .. } | Record::Tombstone { .. } => [None, None],
+        // These records only copy or remove entries that were already on disk. The log's last index doesn't change.
+        Record::EntryCopy { .. } | Record::Boundary { .. } | Record::Tombstone { .. } => [None, None],
     }
 }
 
