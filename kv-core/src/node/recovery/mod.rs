@@ -153,9 +153,8 @@ pub enum Left {
 }
 
 /// A surviving replica that the recovery could keep for its shard.
-struct Candidate<'a> {
+struct Candidate {
     place: ReplicaPlace,
-    recovered: &'a RecoveredShard,
     configuration: Configuration,
     /// The term and index of the replica's last Raft log entry.
     last: (Term, LogIndex),
@@ -167,7 +166,7 @@ struct Candidate<'a> {
     extent: Option<Extent>,
 }
 
-impl Candidate<'_> {
+impl Candidate {
     /// Returns the candidate's rank. The recovery keeps the replica with the highest rank. As in a Raft election, the
     /// most up-to-date log wins rather than the longest, because a long log from an old term may contain entries that a
     /// later leader replaced.
@@ -421,13 +420,13 @@ fn valid_map_or<'a>(stored: Option<&'a ShardMap>, initial_map: &'a ShardMap) -> 
 
 /// Returns the surviving replicas of `shard` that a recovery could keep. Each has a usable checkpoint or initial state,
 /// and a Raft log that continues from there.
-fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [SurvivingNode]) -> Vec<Candidate<'a>> {
+fn candidates(shard: ShardId, initial_map: &ShardMap, survivors: &[SurvivingNode]) -> Vec<Candidate> {
     let initial = |node: NodeId, replica: ReplicaId| {
         let row = initial_map.shards.iter().find(|row| row.shard == shard);
         row.is_some_and(|row| row.replica_on(node) == Some(replica))
     };
 
-    let candidate = |left: &'a SurvivingNode| {
+    let candidate = |left: &SurvivingNode| {
         // Skip a truncated Raft log. The recovery's entries would have indexes below its checkpoint, and would never be
         // applied.
         let recovered = left.recovered.shards.get(&shard).filter(|_| !left.truncated.contains(&shard))?;
@@ -445,7 +444,6 @@ fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [Surviv
         let has_state = begins_at > LogIndex(0) && (checkpoint >= Some(begins_at) || has_first);
         has_state.then(|| Candidate {
             place,
-            recovered,
             configuration: configuration_of(recovered),
             last: last_of(recovered),
             // The stored commit index may be stale, and a checkpoint only contains committed entries.
@@ -475,10 +473,10 @@ fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
     left.starts.refused_by().is_some() || survivors.iter().filter(|other| other.node != left.node).any(refuses)
 }
 
-fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
+fn surviving_data_of(best: &Candidate, arc: Option<&Arc>, candidates: &[Candidate], copies: &[NodeId]) -> Left {
     let committed = candidates.iter().map(|candidate| candidate.committed).max().unwrap_or_default();
     let undecided = best.last.1.0.saturating_sub(committed.0);
-    let has_all = |candidate: &Candidate<'_>| !copies.contains(&candidate.place.node) && !candidate.may_miss_entries;
+    let has_all = |candidate: &Candidate| !copies.contains(&candidate.place.node) && !candidate.may_miss_entries;
     let is_left = |replica: ReplicaId| {
         candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate))
     };
