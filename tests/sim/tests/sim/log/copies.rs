@@ -161,6 +161,7 @@ fn nothing_is_copied_until_the_wal_has_the_level_for_it() {
 fn a_failed_read_only_delays_the_copy() {
     let mut random = fastrand::Rng::with_seed(1);
     let mut world = World::new(Level::ENTRY_COPIES, SEGMENT_BYTES, &mut random);
+    while world.write(1).unwrap().bytes <= LIMIT_BYTES / 4 * 3 {}
     world.disk.fail_next_read();
     assert!(world.write(2 * WRITES_PER_LIMIT).unwrap().bytes <= LIMIT_BYTES);
     world.restart(&mut random);
