@@ -33,6 +33,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not ready for traffic"
           action: "Open http://{{ $labels.instance }}/ready to see which replica is not ready, and why."
+      - alert: KvReplicaNotReady
+        expr: kv_replica_unready == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is not ready: its replica of shard {{ $labels.shard }} {{ $labels.reason }}"
+          action: "Run `kv doctor`, and check that a majority of that shard's replicas are up and reach each other."
       - alert: KvShardWithoutLeader
         expr: max by (job, namespace, cluster, shard) (kv_shard_leads) == 0
         for: 1m
@@ -128,6 +135,13 @@ groups:
         annotations:
           summary: "The disk that holds the write-ahead log on {{ $labels.instance }} is not responding"
           action: "Check the kernel log for disk errors, and replace the disk if it hangs. The node has transferred its leaderships to other nodes."
+      - alert: KvWritesStalled
+        expr: kv_writes_stalled == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is rejecting writes until shard {{ $labels.shard }} takes a checkpoint; cause: {{ $labels.cause }}"
+          action: "Run `kv doctor`. Bring back that shard's replicas that are down. If none is, write less or raise the memory budget."
       - alert: KvFilesLost
         expr: increase(kv_files_lost_total[1h]) > 0 or kv_files_missing > 0
         labels: { severity: critical }

@@ -167,6 +167,15 @@ tests:
         eval_time: 19m
         exp_samples:
           - { labels: '{alertname="KvDiskFillsUp",instance="a:7301"}', value: 1 }
+  # Node a waits for a stuck shard. Node b only had a short burst of writes. Node c stays unready.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_writes_stalled{job="kv",instance="a:7301",cause="wal",shard="3"}', values: '1x10' }
+      - { series: 'kv_writes_stalled{job="kv",instance="b:7301",cause="memtables",shard="4"}', values: '_x5 1 stale' }
+      - { series: 'kv_replica_unready{job="kv",instance="c:7301",reason="has no known leader",shard="3"}', values: '1x10' }
+    alert_rule_test:
+      - { eval_time: 6m, alertname: KvWritesStalled, exp_alerts: [ { exp_labels: { severity: critical, job: kv, instance: 'a:7301', cause: wal, shard: "3" }, exp_annotations: { summary: "a:7301 is rejecting writes until shard 3 takes a checkpoint; cause: wal", action: "Run `kv doctor`. Bring back that shard's replicas that are down. If none is, write less or raise the memory budget." } } ] }
+      - { eval_time: 6m, alertname: KvReplicaNotReady, exp_alerts: [ { exp_labels: { severity: warning, job: kv, instance: 'c:7301', reason: has no known leader, shard: "3" }, exp_annotations: { summary: "c:7301 is not ready: its replica of shard 3 has no known leader", action: "Run `kv doctor`, and check that a majority of that shard's replicas are up and reach each other." } } ] }
   # Node a is slow and unstable. Node b is far away, and has had a few disruptions. Node c is down between two crashes.
   - interval: 1m
     input_series:

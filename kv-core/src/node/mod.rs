@@ -90,7 +90,7 @@ use crate::{
 };
 pub use crate::{
     replica::{Role, ShardStatus, consensus::FollowerStatus, requests::INTERNAL_COMMANDS_MAX},
-    turn::AppliedEntry,
+    turn::{AppliedEntry, StallCause, WriteStall},
 };
 
 /// Maximum number of times per event loop turn that the node processes replies to its own internal requests. Remaining
@@ -242,13 +242,7 @@ impl Node {
 
         let kept_bytes = maintenance::trim_logs(kept_bytes, bound, &mut self.replicas, cx);
         self.environment.pressure.record_retained_bytes(kept_bytes, unconfirmed_bytes, &self.environment.settings);
-
-        // Summing visits the quiescent replicas too, so skip it while the logs are small.
-        let NodeEnvironment { pressure, settings, .. } = &mut self.environment;
-        let are_logs_large = kept_bytes > settings.kept_node_bytes_max / 2;
-        let growth_bytes = if are_logs_large { self.replicas.iter().map(Replica::log_growth_bytes).sum() } else { 0 };
-        pressure.record_log_growth(growth_bytes, self.replicas.shards().len(), settings);
-
+        maintenance::measure_shares(kept_bytes, &self.replicas, &mut self.environment);
         self.maintenance.trim_histories(&mut self.replicas, &self.environment.settings);
     }
 

@@ -312,8 +312,11 @@ impl Lane {
             return Some(request);
         }
 
-        let message = "the node is waiting for checkpoints, and has capacity only for small writes; \
-                       send fewer large ones at once";
+        let message = format!(
+            "the node is waiting for checkpoints, and has capacity only for small writes to shard {}; send fewer large \
+             ones at once",
+            request.shard
+        );
         outputs.push(Output::Reply { request: request.id, result: Err(Error::overloaded(message, RETRY_LATER_MS)) });
         None
     }

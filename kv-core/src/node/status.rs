@@ -15,7 +15,7 @@ use crate::{
     replica::{Replica, ShardStatus},
     state::{ShardState, Tree},
     storage::{disk::StoreError, log::record::LogEntry},
-    turn::{AppliedEntry, io::SavedHeadroom, message::SlowReason},
+    turn::{AppliedEntry, StallCause, WriteClass, WriteStall, io::SavedHeadroom, message::SlowReason},
 };
 
 /// The status of a node at the end of an event loop turn.
@@ -34,6 +34,8 @@ pub struct NodeStatus {
     pub usable_free_bytes: u64,
     /// Whether the node's WAL disk has been unresponsive for at least an election timeout.
     pub log_stalled: bool,
+    /// The limit for which the node is rejecting writes until a checkpoint is done, or `None` if there is none.
+    pub write_stall: Option<WriteStall>,
     /// The reason that the node is considered slow compared with its partners (the nodes it shares shards with), or
     /// `None` if it isn't slow.
     pub slow: Option<SlowReason>,
@@ -114,6 +116,7 @@ impl Node {
             is_short_of_headroom: pressure.disk.is_short_of_headroom(&self.environment.settings),
             usable_free_bytes: self.environment.usable_free_bytes(),
             log_stalled: pressure.is_log_stalled(),
+            write_stall: pressure.write_stall().or_else(|| self.shard_stall()),
             slow: self.pings.slow_reason(),
             round_trips: self.pings.round_trips(),
             indivisible: self.planning.divisibility.indivisible(&self.replicas, settings.split_bytes),
@@ -121,6 +124,14 @@ impl Node {
             leased_reads: outbox.rounds.leased(),
             delayed_writes: self.pacer.delayed_writes(),
         }
+    }
+
+    /// Returns the stall of the first shard that this node leads and whose Raft log is at the shard's own limit.
+    fn shard_stall(&self) -> Option<WriteStall> {
+        let settings = &self.environment.settings;
+        let is_full = |replica: &&Replica| replica.scarce_budget(WriteClass::Ordinary, settings) == Some(0);
+        let stalled = self.replicas.iter().filter(|replica| replica.leads()).find(is_full)?;
+        Some(WriteStall { cause: StallCause::ShardLog, shard: stalled.shard() })
     }
 
     /// Returns statistics about the snapshots that this node coordinates and the pins that it holds.
@@ -208,7 +219,12 @@ impl Node {
     /// election timeout ago.
     #[must_use]
     pub fn lagging_shard(&self) -> Option<ShardId> {
-        self.replicas.iter().find(|replica| !replica.has_caught_up()).map(Replica::shard)
+        self.lagging_shards().next()
+    }
+
+    /// Returns all shards whose local replica [is lagging](Self::lagging_shard), in ascending order.
+    pub fn lagging_shards(&self) -> impl Iterator<Item = ShardId> {
+        self.replicas.iter().filter(|replica| !replica.has_caught_up()).map(Replica::shard)
     }
 
     /// Returns whether any acknowledged async writes are still uncommitted.

@@ -25,8 +25,8 @@ mod peer_space;
 mod pressure;
 pub(crate) mod rounds;
 pub mod settings;
+mod write_stall;
 
-pub use self::outbox::AppliedEntry;
 pub(crate) use self::{
     budget::TurnBudget,
     outbox::Outbox,
@@ -38,6 +38,10 @@ use self::{
     io::{Answer, MessageRefusal, Notice, Output},
     message::PeerMessage,
     settings::{MOVE_BYTES_PER_SECOND_DEFAULT, Settings},
+};
+pub use self::{
+    outbox::AppliedEntry,
+    write_stall::{StallCause, WriteStall},
 };
 use crate::{
     checkpoint::job::CheckpointJob,

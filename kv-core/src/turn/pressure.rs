@@ -10,9 +10,13 @@ use super::{
     disk_space::{DiskSpace, DiskSpaceState},
     io::Notice,
     settings::Settings,
+    write_stall::{StallCause, WriteStall},
 };
 use crate::{
-    model::error::{Error, ErrorKind, RETRY_LATER_MS, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
+    model::{
+        error::{Error, ErrorKind, RETRY_LATER_MS, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
+        types::ShardId,
+    },
     storage::log::record::LogReport,
 };
 
@@ -62,6 +66,12 @@ pub(crate) struct WritePressure {
     log_share_bytes: Option<usize>,
     /// Total size of all shards' sessions as of the last tick, in bytes.
     sessions_bytes: usize,
+    /// The shard that needs the oldest WAL segment, while the WAL is too large.
+    oldest_in_wal: ShardId,
+    /// The shard with the largest Raft log, as of the last tick on which memory was scarce.
+    largest_log: ShardId,
+    /// The shard with the largest memtables, as of the last tick on which memory was scarce.
+    largest_memtable: ShardId,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,6 +116,7 @@ impl WriteClass {
 /// The per-shard limits that one shard has reached, in addition to the node-wide limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShardPressure {
+    pub(crate) id: ShardId,
     /// Whether too much of the shard's Raft log has accumulated since its last checkpoint.
     pub(crate) is_log_full: bool,
     /// Whether too much of the shard's Raft log is not yet covered by a checkpoint that a majority of replicas has
@@ -143,14 +154,14 @@ impl WritePressure {
             }
         }
 
-        let is_unconfirmed_full = self.is_retained_log_full || shard.is_unconfirmed_full;
-        if self.are_memtables_full() || self.is_log_full || shard.is_log_full || is_unconfirmed_full {
+        let is_shard_full = shard.is_log_full || shard.is_unconfirmed_full;
+        let of_shard = is_shard_full.then_some(WriteStall { cause: StallCause::ShardLog, shard: shard.id });
+        if let Some(stall) = self.write_stall().or(of_shard) {
             point!(RefusedForTables if self.are_memtables_full());
             point!(RefusedForLogFiles if self.is_log_full);
             point!(RefusedForLog if shard.is_log_full);
-            point!(RefusedUnconfirmed if is_unconfirmed_full);
-            let message = "the node is waiting for checkpoints to free its memtables and its log";
-            return Err(Error::overloaded(message, RETRY_LATER_MS));
+            point!(RefusedUnconfirmed if self.is_retained_log_full || shard.is_unconfirmed_full);
+            return Err(Error::overloaded(format!("{stall}; if this persists, run `kv doctor`"), RETRY_LATER_MS));
         }
 
         if shard.is_queue_full {
@@ -164,6 +175,27 @@ impl WritePressure {
                 .with(|detail| detail.retry_after_ms = Some(RETRY_SOON_MS)));
         }
         Ok(())
+    }
+
+    /// Returns the node-wide limit that rejects the writes of all shards, if one is reached.
+    #[inline]
+    pub(crate) fn write_stall(&self) -> Option<WriteStall> {
+        let (cause, shard) = if self.is_log_full {
+            (StallCause::Wal, self.oldest_in_wal)
+        } else if self.is_retained_log_full {
+            (StallCause::RaftLogs, self.largest_log)
+        } else if self.are_memtables_full() {
+            (StallCause::Memtables, self.largest_memtable)
+        } else {
+            return None;
+        };
+        Some(WriteStall { cause, shard })
+    }
+
+    /// Records which shards use the most memory, so that a [`WriteStall`] can name them.
+    pub(crate) fn record_largest(&mut self, largest_log: ShardId, largest_memtable: ShardId) {
+        self.largest_log = largest_log;
+        self.largest_memtable = largest_memtable;
     }
 
     /// If the node's memory is [scarce](scarce_budget), returns the number of bytes that writes of this class may still
@@ -236,6 +268,7 @@ impl WritePressure {
     pub(crate) fn record_log_report(&mut self, report: &LogReport, settings: &Settings) {
         self.disk.record_log_report(report);
         self.is_log_full = report.bytes > settings.log_bytes_max;
+        self.oldest_in_wal = report.pinned_by.first().copied().unwrap_or(self.oldest_in_wal);
         self.can_log_shrink = report.can_shrink;
         self.log_full_ticks = 0;
     }

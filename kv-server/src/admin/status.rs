@@ -76,6 +76,7 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
         certificate_days: shared.security.tls.as_ref().map(|tls| tls.days_left()),
         disk_full: report.node.as_ref().is_some_and(|node| node.disk_full),
         log_stalled: report.node.as_ref().is_some_and(|node| node.log_stalled),
+        write_stall: report.node.iter().filter_map(|node| node.write_stall).map(|stall| stall.to_string()).collect(),
         slow_reason: slow_reason_to_wire(report.node.as_ref().and_then(|node| node.slow)).into(),
         is_distant: report.is_distant,
         loop_cores: report.loop_cores,

@@ -8,6 +8,7 @@ use kv_core::{
     placement::Tolerance,
     policy::Policy,
     shard_map::Members,
+    types::ShardId,
     users::UserStore,
 };
 
@@ -46,6 +47,8 @@ pub(crate) struct Report {
     pub(crate) settings: Option<SettingSync>,
     /// Whether the node is ready to serve requests.
     pub(crate) ready: bool,
+    /// The shard of a replica that keeps the node from being ready, and the reason.
+    pub(crate) unready_replica: Option<(ShardId, &'static str)>,
     /// Whether all of the node's replicas have caught up, so that a rolling restart can safely move on to the next
     /// node.
     pub(crate) caught_up: bool,

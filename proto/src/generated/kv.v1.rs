@@ -1046,6 +1046,10 @@ pub struct Vitals {
     /// The port on which the node serves the web UI, or 0 if it does not.
     #[prost(uint32, tag = "32")]
     pub ui_port: u32,
+    /// A human-readable description of the limit for which the node is rejecting writes, and of the shard whose checkpoint
+    /// it is waiting for. Empty if the node has reached no such limit.
+    #[prost(string, tag = "33")]
+    pub write_stall: ::prost::alloc::string::String,
 }
 /// Summarizes a recurring disruption of a node, such as frequent elections, restarts or broken connections.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

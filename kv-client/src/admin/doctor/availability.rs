@@ -19,8 +19,18 @@ use crate::admin::{
 };
 
 /// The availability checks, ordered so that causes are reported before their effects.
-pub(super) const CHECKS: &[Check] =
-    &[leaders, restore, unresponsive_nodes, unready_nodes, links, corrupt_replicas, tolerance, zones, stuck];
+pub(super) const CHECKS: &[Check] = &[
+    leaders,
+    restore,
+    unresponsive_nodes,
+    unready_nodes,
+    write_stalls,
+    links,
+    corrupt_replicas,
+    tolerance,
+    zones,
+    stuck,
+];
 
 fn leaders(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     let unserved: Vec<_> = layout.shards.iter().filter(|shard| !layout.is_served(shard)).collect();
@@ -69,6 +79,14 @@ fn unready_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, reason) = evidence.nodes_with(|node| node.unready_reason.as_ref())?;
     let advice = "This is normal during startup or shutdown. If it persists, read the node's log.";
     Some(Finding::warning("node-unready", format!("Not ready: {nodes} ({reason})"), advice))
+}
+
+fn write_stalls(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, stall) = evidence.vitals_with(|vitals| Some(vitals.write_stall.clone()).filter(|it| !it.is_empty()))?;
+    let advice = "A checkpoint needs a majority of the shard's replicas, so bring back any that are down. Otherwise the \
+                  disks can't keep up: write less, or raise the memory budget.";
+    let what = format!("Writes are rejected on {nodes}: {}", shown(stall.as_bytes()));
+    Some(Finding::critical("writes-stalled", what, advice))
 }
 
 fn links(evidence: &Evidence<'_>) -> Option<Finding> {

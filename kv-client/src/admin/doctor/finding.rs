@@ -44,6 +44,7 @@ impl Finding {
         "restore",
         "disk-full",
         "disk-stalled",
+        "writes-stalled",
         "files-lost",
         "node-silent",
         "node-unready",

@@ -39,9 +39,10 @@ use super::{
 };
 use crate::{model::error::Result, net::transport::NotConnected};
 
-/// Delay before rechecking the cluster if a shard has no leader. Every split and leadership transfer involves an
-/// election, so a brief period without a leader is normal.
-const ELECTION_WAIT: Duration = Duration::from_millis(1_500);
+/// Delay before rechecking the cluster if a shard has no leader, or a node is waiting for a checkpoint. Every split and
+/// leadership transfer involves an election, and a burst of writes can outrun the checkpoints, so both are normal for a
+/// moment.
+const RECHECK_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The result of a cluster health check, returned by [`Admin::checkup`].
 #[derive(Clone, Debug)]
@@ -73,10 +74,10 @@ impl Admin {
                 .map(|(map, responses)| Checkup::new(cluster.routing.cluster(), &map, &responses))
         };
         let first = run_checks().await?;
-        if first.findings.iter().all(|finding| finding.id != "no-leader") {
+        if first.findings.iter().all(|finding| !matches!(finding.id, "no-leader" | "writes-stalled")) {
             return Ok(first);
         }
-        tokio::time::sleep(ELECTION_WAIT).await;
+        tokio::time::sleep(RECHECK_DELAY).await;
         run_checks().await
     }
 }

@@ -97,6 +97,19 @@ fn index_memory(used_mib: [u64; 3], limit_mib: u64) -> Option<Finding> {
     finding_with_id("index-memory", vitals, false)
 }
 
+#[test]
+fn a_node_that_rejects_writes_is_reported_with_its_reason() {
+    let stalled = |stalls: [&str; 3]| {
+        let vitals = stalls.map(|stall| v1::Vitals { write_stall: stall.to_owned(), ..Default::default() });
+        finding_with_id("writes-stalled", vitals, false).map(|finding| finding.what)
+    };
+    assert_eq!(stalled(["", "", ""]), None);
+    assert_eq!(
+        stalled(["", "it waits for shard 1", ""]).unwrap(),
+        "Writes are rejected on node 2: it waits for shard 1"
+    );
+}
+
 /// Runs the health checks on a cluster whose node 3 has the given state. `change` alters that node's response.
 fn checkup_with(
     standing: Standing,

@@ -9,7 +9,7 @@ use super::Replicas;
 use crate::{
     checkpoint::job::CheckpointJob,
     model::{command::Command, level::Level, types::ShardId},
-    node::environment::view::NodeView,
+    node::environment::{NodeEnvironment, view::NodeView},
     replica::Replica,
     state::ShardState,
     turn::{Context, disk_space::DiskSpace, io::Output, settings::Settings},
@@ -132,6 +132,23 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
         });
     }
     total
+}
+
+/// Records how the replicas share the node's memory, which determines who takes a checkpoint early and which shard a
+/// rejected write names. `log_bytes` is the total size of their Raft logs.
+pub(in crate::node) fn measure_shares(log_bytes: usize, replicas: &Replicas, node: &mut NodeEnvironment) {
+    let NodeEnvironment { pressure, settings, .. } = node;
+    let mut growth_bytes = 0;
+
+    // This visits the quiescent replicas too, so skip it while there is plenty of memory.
+    if log_bytes > settings.kept_node_bytes_max / 2 || pressure.needs_checkpoints() {
+        growth_bytes = replicas.iter().map(Replica::log_growth_bytes).sum();
+        let largest = |size: fn(&Replica) -> usize| {
+            replicas.iter().max_by_key(|replica| size(replica)).map(Replica::shard).unwrap_or_default()
+        };
+        pressure.record_largest(largest(Replica::log_bytes), largest(Replica::table_bytes));
+    }
+    pressure.record_log_growth(growth_bytes, replicas.shards().len(), settings);
 }
 
 /// Evicts the least recently used client sessions from the shards that this node leads, if sessions use too much memory

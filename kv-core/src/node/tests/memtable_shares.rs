@@ -52,7 +52,8 @@ fn the_log_is_truncated_to_a_checkpoint_without_taking_another_one() {
     cluster.run_ticks(20);
     let checkpoints_before = cluster.hooks.checkpoints;
 
-    fill(&mut cluster, ShardId(2), 100 * KIB);
+    // This exceeds the node's limit, but the new entries alone stay below half of it.
+    fill(&mut cluster, ShardId(2), 90 * KIB);
     cluster.run_ticks(20);
     assert_eq!(cluster.nodes[&NODE].replicas.get(ShardId(1)).unwrap().log_bytes(), 0);
     assert_eq!(cluster.hooks.checkpoints, checkpoints_before);
@@ -75,6 +76,26 @@ fn evenly_loaded_shards_take_checkpoints_before_their_logs_reach_the_nodes_limit
         }
         assert_eq!(cluster.nodes[&NODE].status().delayed_writes, 0, "{shards} shards");
     }
+}
+
+#[test]
+fn a_rejected_write_names_the_full_memory_and_the_shard_that_holds_it() {
+    let mut cluster = Cluster::start(1, 3, &Settings { kept_node_bytes_max: 200 * KIB, ..Settings::default() });
+
+    // The disk never finishes the first checkpoint, so no other can start.
+    cluster.hooks.unwritten = Some(Default::default());
+    fill(&mut cluster, ShardId(2), 150 * KIB);
+    cluster.run_ticks(20);
+    fill(&mut cluster, ShardId(2), 300 * KIB);
+    cluster.run_ticks(2);
+    let stall = WriteStall { cause: StallCause::RaftLogs, shard: ShardId(2) };
+    assert_eq!(cluster.nodes[&NODE].status().write_stall, Some(stall));
+
+    let (shard, _) = cluster.shard_and_leader(&key("a"));
+    let request = cluster.ask(NODE, shard, put(write("a", "1"), Durability::Sync));
+    cluster.run_ticks(20);
+    let error = cluster.hooks.replies[&request].clone().unwrap_err().to_string();
+    assert!(error.contains("memory for Raft logs is full, and it is waiting for checkpoints of shard 2"), "{error}");
 }
 
 #[test]

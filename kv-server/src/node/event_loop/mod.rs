@@ -495,6 +495,7 @@ impl EventLoop {
             _ => false,
         };
 
+        let ready = self.shared.lifecycle.is_ready();
         Report {
             node: status,
             is_distant,
@@ -508,7 +509,8 @@ impl EventLoop {
             settings: self.node.as_ref().map(|node| *node.cluster_settings()),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
             map_shards: self.node.as_ref().map_or(0, |node| node.map().shards.len()),
-            ready: self.shared.lifecycle.is_ready(),
+            ready,
+            unready_replica: self.node.as_ref().filter(|_| !ready).and_then(readiness::unready_replica),
             caught_up: self.node.as_ref().is_some_and(|node| node.lagging_shard().is_none()),
             loop_cores: self.busy.share_of_minute(),
             inbox_events: self.shared.inbox.len(),

@@ -78,15 +78,23 @@ impl Readiness {
         if self.has_been_ready && shards.iter().any(|shard| not_serving_reason(shard).is_none()) {
             return None;
         }
-        let not_serving = shards.iter().find_map(|shard| Some((shard.shard, not_serving_reason(shard)?)));
-        let lags = || lagging.map(|shard| (shard, "has not caught up yet"));
-        let unready = match not_serving.or_else(lags) {
+        let unready = match first_unready(shards, lagging) {
             Some((shard, what)) => Some(format!("its replica of {} {what}", shard_names(&[shard]))),
             None => (!has_addresses).then(|| "the map is missing node addresses".to_owned()),
         };
         self.has_been_ready |= unready.is_none();
         unready
     }
+}
+
+/// Returns the first of the node's voting replicas that is not serving or has not caught up, and the reason.
+pub(super) fn unready_replica(node: &Node) -> Option<(ShardId, &'static str)> {
+    first_unready(&voting_shards(node), lagging_shard(node))
+}
+
+fn first_unready(shards: &[ShardStatus], lagging: Option<ShardId>) -> Option<(ShardId, &'static str)> {
+    let not_serving = shards.iter().find_map(|shard| Some((shard.shard, not_serving_reason(shard)?)));
+    not_serving.or(lagging.map(|shard| (shard, "has not caught up yet")))
 }
 
 /// Returns the former member that had this node's address, if that member is still being removed from the cluster. A
@@ -128,7 +136,7 @@ fn voting_shards(node: &Node) -> Vec<ShardStatus> {
 }
 
 fn lagging_shard(node: &Node) -> Option<ShardId> {
-    node.lagging_shard().filter(|shard| is_voter(node, *shard))
+    node.lagging_shards().find(|shard| is_voter(node, *shard))
 }
 
 /// Returns a message explaining that the node is not ready because no peer has ever connected to it. This is only

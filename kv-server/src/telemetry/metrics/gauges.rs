@@ -133,6 +133,8 @@ pub(super) struct Gauges {
     shard_gauges: [GaugeVec; SHARD_GAUGES.len()],
     follower_lag: GaugeVec,
     slow: GaugeVec,
+    write_stall: GaugeVec,
+    unready_replica: GaugeVec,
     disruptions: GaugeVec,
     round_trips: GaugeVec,
     log_written_bytes: IntCounter,
@@ -154,6 +156,16 @@ impl Gauges {
                 "kv_node_slow",
                 "1 if most of the node's partners find it slow for this reason, so that it leads no shard.",
                 &["reason"],
+            ),
+            write_stall: registry.gauges(
+                "kv_writes_stalled",
+                "1 if the node rejects writes for this cause, until this shard has taken a checkpoint.",
+                &["cause", "shard"],
+            ),
+            unready_replica: registry.gauges(
+                "kv_replica_unready",
+                "1 if the replica of this shard keeps the node from being ready, for this reason.",
+                &["reason", "shard"],
             ),
             disruptions: registry.gauges(
                 "kv_recent_disruptions",
@@ -191,6 +203,15 @@ impl Gauges {
         for cause in Cause::ALL {
             let count = report.disruptions.iter().filter(|recent| **recent == cause).count();
             self.disruptions.with_label_values(&[cause.kind().name(), cause.name()]).set(count as f64);
+        }
+
+        self.write_stall.reset();
+        if let Some(stall) = report.node.as_ref().and_then(|node| node.write_stall) {
+            self.write_stall.with_label_values(&[stall.cause.name(), &label(stall.shard)]).set(1.0);
+        }
+        self.unready_replica.reset();
+        if let Some((shard, reason)) = report.unready_replica {
+            self.unready_replica.with_label_values(&[reason, &label(shard)]).set(1.0);
         }
 
         self.shard_gauges.iter().chain([&self.follower_lag, &self.round_trips]).for_each(GaugeVec::reset);

@@ -2,7 +2,7 @@
 
 use super::*;
 use kv_core::{
-    node::{FollowerStatus, NodeStatus, Role, ShardStatus},
+    node::{FollowerStatus, NodeStatus, Role, ShardStatus, StallCause, WriteStall},
     types::{Epoch, LogIndex, NodeId, ReplicaId, Revision, Term},
 };
 
@@ -63,6 +63,7 @@ fn report(shards: Vec<ShardStatus>) -> Report {
         is_short_of_headroom: false,
         usable_free_bytes: 0,
         log_stalled: false,
+        write_stall: None,
         has_uncommitted_async: false,
         leased_reads: 0,
         delayed_writes: 0,
@@ -140,6 +141,24 @@ fn write_pauses_are_counted_by_cause_and_lost_snapshots_by_reason() {
             "kv_snapshots_lost_total{reason=\"memory\"} 0",
         ],
     );
+}
+
+#[test]
+fn stalled_writes_and_an_unready_replica_name_their_cause_and_shard_while_they_last() {
+    let metrics = Metrics::new();
+    let mut stalled = Report { unready_replica: Some((ShardId(4), "has no known leader")), ..report(Vec::new()) };
+    stalled.node.as_mut().unwrap().write_stall = Some(WriteStall { cause: StallCause::Wal, shard: ShardId(3) });
+    has(
+        &metrics.render(&stalled),
+        &[
+            r#"kv_writes_stalled{cause="wal",shard="3"} 1"#,
+            r#"kv_replica_unready{reason="has no known leader",shard="4"} 1"#,
+        ],
+    );
+
+    let healthy = metrics.render(&report(Vec::new()));
+    assert!(!healthy.contains("kv_writes_stalled{"));
+    assert!(!healthy.contains("kv_replica_unready{"));
 }
 
 #[test]

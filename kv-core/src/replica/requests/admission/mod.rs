@@ -456,6 +456,7 @@ impl Requests {
         cx: &Context<'_>,
     ) -> Result<(), Error> {
         let shard = ShardPressure {
+            id: self.shard,
             is_log_full: machine.is_log_full(consensus, cx),
             is_unconfirmed_full: machine.marks.is_unconfirmed_full(),
             is_queue_full: !self.proposals.has_capacity(),
