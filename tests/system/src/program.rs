@@ -56,7 +56,7 @@ const CHECK: Groups = &[
 
 const CHAOS: Groups = &[
     ("Faults", &["nemesis", "list", "secs", "faults", "every_ms", "seed", "lying_syncs"]),
-    ("Cluster", &["nodes", "shards", "secure", "server", "older", "server_flags", "loopback"]),
+    ("Cluster", &["nodes", "shards", "aged", "secure", "server", "older", "server_flags", "loopback"]),
     ("Workloads", &["workload", "data", "topics", "snapshots", "publishes", "tasks", "pause_ms", "keys", "patient"]),
     ("Your application", &["verify", "application_faults", "copies", "app_pause_secs", "min_faults", "timeout_secs"]),
     ("Results", &["directory", "keep", "campaign"]),

@@ -1,14 +1,21 @@
-//! The final phase of a chaos run. Once all faults are undone, the cluster must become healthy, accept writes, and
-//! still have every acknowledged write.
+//! The final phase of a chaos run. Once all faults are undone, the cluster must become healthy, complete a rolling
+//! restart, accept writes, and still have every acknowledged write.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use kv_client::ClientBuilder;
 use kv_judge::checkers::outcome::Kind;
 use tokio::time::timeout;
 
-use crate::chaos::world::{World, changes, watch};
+use crate::chaos::{
+    nemesis::{Nemesis, upgrade},
+    restart,
+    world::{World, changes, watch},
+};
 
 /// Maximum time for the cluster to become healthy after all faults are undone.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,9 +26,9 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of panic lines to quote from a node's log. Any others are only counted.
 const LINES_SHOWN_MAX: usize = 5;
 
-/// Restarts the nodes that are down, checks that the cluster serves requests, reads back every key, and saves the
-/// nodes' metrics.
-pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), String> {
+/// Restarts the nodes that are down, saves their metrics, performs a rolling restart, checks that every shard accepts
+/// a write, and reads back every key.
+pub(crate) async fn heal(world: &World, nemeses: &[Nemesis], builder: ClientBuilder) -> Result<(), String> {
     watch::handle_unexpected_exits(world);
     for node in world.nodes() {
         let is_down =
@@ -31,11 +38,16 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         }
     }
 
-    // After a violation, or with a node permanently down, pending changes may never finish.
-    let has_failed = [Kind::Violation, Kind::Slow].into_iter().any(|kind| world.outcome.borrow().count(kind) > 0);
-    let can_settle = world.permanently_down.borrow().is_empty() && !has_failed;
-    if can_settle && let Err(why) = changes::settle(world).await {
+    if is_intact(world)
+        && let Err(why) = changes::settle(world).await
+    {
         world.record_missed_deadline(why);
+    }
+    if is_intact(world)
+        && nemeses.contains(&Nemesis::Upgrade)
+        && let Err(why) = upgrade::finish(world).await
+    {
+        world.record_missed_deadline(format!("upgrade: {why}"));
     }
     if let Err(lacks) = world.wait_healthy(HEALTHY_TIMEOUT).await {
         world.record_missed_deadline(format!(
@@ -43,6 +55,10 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             HEALTHY_TIMEOUT.as_secs()
         ));
     }
+
+    // The restart resets the nodes' counters. It must precede the probes, which write to the idle shards.
+    save_metrics(world).await;
+    restart_all(world).await;
 
     let shards = world.arcs.borrow().shards();
     let probes = join_all(shards.iter().map(|shard| world.probe(*shard))).await;
@@ -93,8 +109,28 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
 
     // Refresh the shard map, because the checkers need to know about any automatic split since the last poll.
     world.status().await?;
-    save_metrics(world).await;
     Ok(())
+}
+
+/// Returns whether changes to the cluster must still finish. They may not after a violation, or with a node permanently
+/// down.
+fn is_intact(world: &World) -> bool {
+    let has_failed = [Kind::Violation, Kind::Slow].into_iter().any(|kind| world.outcome.borrow().count(kind) > 0);
+    world.permanently_down.borrow().is_empty() && !has_failed
+}
+
+/// Performs a rolling restart of all nodes while the workloads run. It is skipped if the run has already failed.
+async fn restart_all(world: &World) {
+    if !is_intact(world) || world.outcome.borrow().count(Kind::Application) > 0 {
+        println!("restart     skipped, because the run has failed or a node is permanently down");
+        return;
+    }
+
+    let began = Instant::now();
+    match restart::roll(world, world.nodes(), |_| {}).await {
+        Ok(()) => println!("restart     all nodes, one at a time, in {:.1} s", began.elapsed().as_secs_f64()),
+        Err(why) => world.record_missed_deadline(format!("the rolling restart did not finish: {why}")),
+    }
 }
 
 async fn save_metrics(world: &World) {
@@ -105,7 +141,7 @@ async fn save_metrics(world: &World) {
             (cluster.addresses(node).http, cluster.setup().directory.clone())
         };
         // A node that is permanently down has no metrics.
-        if let Ok(Some(text)) = timeout(METRICS_TIMEOUT, access.metrics(address)).await {
+        if let Ok(Some(text)) = timeout(METRICS_TIMEOUT, access.get(address, "/metrics")).await {
             let _kept = fs::write(directory.join(format!("node-{node}.metrics")), text);
         }
     }

@@ -4,7 +4,10 @@
 //! Each node runs in its own network namespace if root privileges and the necessary tools are available, and on
 //! loopback otherwise. The clients run in this process. Any combination of nemeses (fault injectors) can be active.
 //! `--list` describes them, and shows which ones this machine can't run. At the end, all faults are undone, the cluster
-//! must become healthy, every key is read, and the history is checked.
+//! must become healthy and complete a rolling [`restart`] under load, every key is read, and the history is checked.
+//!
+//! The workloads leave a third of the shards idle until that restart has finished, because a write can hide a fault: it
+//! brings all replicas of its shard up to date. `--aged` also empties the Raft logs of those shards before the run.
 //!
 //! `--data` adds the workloads in [`crate::workloads::data`]. They have their own checkers, and their calls are not
 //! part of the history.
@@ -32,6 +35,7 @@ mod end;
 mod machines;
 mod nemesis;
 mod options;
+mod restart;
 mod run;
 mod verdict;
 mod waits;

@@ -10,10 +10,14 @@ use crate::{
         },
         nemesis::{Nemesis, Requirement},
     },
+    harness::AGING_FLAGS,
     workloads::Workload,
 };
 
 /// Inject faults into a local cluster, and check every response that its clients receive.
+///
+/// The workloads leave a third of the shards idle, except those of --data, --topics, --publishes and --snapshots. After
+/// the last fault, the nodes are restarted one at a time under load, and each must become ready within a minute.
 ///
 /// Exit status: 0 no violations, 1 a guarantee was violated or your command failed, 2 no verdict: the run was
 /// incomplete, your command saw no fault, a guarantee could not be checked, or the machine was too slow.
@@ -42,6 +46,12 @@ pub(crate) struct Options {
     /// Number of shards that the cluster starts with.
     #[arg(long, value_name = "N", default_value_t = 12)]
     pub(crate) shards: u32,
+    /// Age the cluster before the workloads start, as if it had run for months: its write-ahead logs have rolled over,
+    /// most Raft logs are empty, and files have been compacted. Implied by --older.
+    ///
+    /// This gives the nodes the smallest memory budget, and needs at least six shards on each node.
+    #[arg(long)]
+    aged: bool,
     /// Comma-separated client workloads: register, append, counter, mix, sessions, async, or `all` for these six. You
     /// can also add transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, value_name = "LIST", default_value = "all")]
@@ -94,7 +104,7 @@ pub(crate) struct Options {
     /// Under `cargo run`, it is built first.
     #[arg(long, value_name = "FILE")]
     pub(crate) server: Option<PathBuf>,
-    /// An older kv-server binary, which all nodes run until the `upgrade` nemesis upgrades them.
+    /// An older kv-server binary, which all nodes run until the `upgrade` nemesis upgrades them. Implies --aged.
     #[arg(long, value_name = "FILE")]
     pub(crate) older: Option<PathBuf>,
     /// Extra flags for the server, separated by spaces, such as `--read-lease`.
@@ -169,6 +179,11 @@ impl Options {
             false if self.application_faults => 70,
             false => self.timeout_secs.into(),
         })
+    }
+
+    /// Returns whether the cluster is aged before the workloads start.
+    pub(crate) fn is_aged(&self) -> bool {
+        self.aged || self.older.is_some()
     }
 
     /// Returns the number of copies of the user's command to run, or 0 if there is no command.
@@ -262,13 +277,17 @@ impl Options {
         Ok((chosen, unavailable))
     }
 
-    /// Returns the extra server flags: those from `--server-flags`, plus any that `nemeses` require.
+    /// Returns the extra server flags: those from `--server-flags`, plus any that `nemeses` or aging require.
     pub(crate) fn all_server_flags(&self, nemeses: &[Nemesis]) -> Vec<String> {
         let mut flags: Vec<_> = self.server_flags.split_whitespace().map(str::to_owned).collect();
         let is_set = flags.iter().any(|flag| flag.starts_with("--checkpoint-ticks"));
         // With fake syncs, checkpoints would persist the very writes that are supposed to be lost.
         if Self::any_requires(nemeses, Requirement::Checkpoints) && !is_set && !self.lying_syncs {
             flags.push("--checkpoint-ticks=20".to_owned());
+        }
+        // A host needs a larger budget, which the user must then give.
+        if self.is_aged() && !flags.iter().any(|flag| flag.starts_with(AGING_FLAGS[0])) {
+            flags.extend(AGING_FLAGS.map(str::to_owned));
         }
         flags
     }

@@ -34,7 +34,7 @@ use crate::{
         waits::LONG_DEADLINE,
         world::{World, watch},
     },
-    harness::Interrupts,
+    harness::{self, Interrupts},
     workloads::{
         Load, LoadConfig, Workload,
         data::{DataLoad, Dialer, WorkloadSelection},
@@ -218,6 +218,10 @@ async fn run_in(
 
     let url = access.url(&endpoints);
     let token = access.add_users(&endpoints).await.map_err(|error| format!("users can't be added: {error}"))?;
+    if options.is_aged() {
+        age(world).await.map_err(|error| format!("the cluster can't be aged: {error}"))?;
+    }
+
     let builder = Client::builder().url(&url).map_err(|error| error.to_string())?;
     let builder = builder.token(token.clone().unwrap_or_default()).connect_timeout(connect_timeout).deadline(deadline);
     let mut clients = Vec::new();
@@ -251,7 +255,8 @@ async fn run_in(
     };
     let data = DataLoad::start(&clients, chosen, options.seed).await?;
     *world.data.borrow_mut() = data;
-    *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
+    let idle_from = world.arcs.borrow_mut().choose_idle();
+    *world.load.borrow_mut() = Some(Load::start_with_idle_shards(&clients, &world.recorder, &shape, idle_from));
 
     let contacts = connection_info(&world.cluster.borrow(), token);
     let under_faults = async {
@@ -271,7 +276,7 @@ async fn run_in(
         world.record_problem(Kind::Incomplete, why);
     }
 
-    end::heal(world, builder).await?;
+    end::heal(world, nemeses, builder).await?;
     if let Some(application) = world.application.get().filter(|_| has_succeeded) {
         // A nemesis that waits for a healthy cluster may inject its fault after the command has exited.
         let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
@@ -284,6 +289,23 @@ async fn run_in(
             }
         }
     }
+    Ok(())
+}
+
+/// Ages the cluster, and prints how long that took.
+async fn age(world: &World) -> Result<(), String> {
+    let began = Instant::now();
+    let access = world.cluster.borrow().access.clone();
+    let nodes: Vec<_> = world.nodes().into_iter().map(|node| world.cluster.borrow().addresses(node).http).collect();
+    let builder = access.admin().endpoints(world.cluster.borrow().endpoints()).deadline(START_TIMEOUT);
+    let client = builder.connect().await.map_err(|error| error.to_string())?;
+
+    // On a busy machine, the detection of slow nodes moves leaderships, and each move adds an entry to a Raft log.
+    client.admin().set("slow-ms", "0").await.map_err(|error| error.to_string())?;
+    harness::age(&client, &nodes, access.admin_tls()).await?;
+    client.admin().unset("slow-ms").await.map_err(|error| error.to_string())?;
+
+    println!("aged        in {:.1} s", began.elapsed().as_secs_f64());
     Ok(())
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn transact(common: &SharedState, caller: &Caller, random: &mut
 
     let mut steps = Vec::new();
     for _ in 0..count {
-        let key = Name::untruncated(&format!("{PREFIX}{age}/{}", random.u64(..keys)));
+        let key = Name::untruncated(&common.avoid_idle_shards(format!("{PREFIX}{age}/{}", random.u64(..keys))));
         if method == Method::Interactive && random.u8(..3) > 0 {
             common.written(key.as_str());
             steps.push(Step::Append(key, Element::Number(common.elements.fetch_add(1, Ordering::Relaxed))));

@@ -35,6 +35,7 @@ use std::{
 };
 
 use kv_client::Client;
+use kv_core::{ring, types::Position};
 use tokio::task::JoinHandle;
 
 pub use caller::{Caller, Change, WriteResult};
@@ -163,6 +164,8 @@ pub struct Load {
 struct SharedState {
     config: LoadConfig,
     recorder: Recorder,
+    /// The ring position from which the workloads use no keys, so that the shards there stay idle.
+    idle_from: Option<Position>,
     is_stopping: AtomicBool,
     /// All keys that the run has tried to write, without the run-specific suffix that they have in the store.
     keys: Mutex<BTreeSet<String>>,
@@ -184,9 +187,30 @@ impl Load {
     /// other data. The history omits the suffix.
     #[must_use]
     pub fn start_with_suffix(clients: &[Client], recorder: &Recorder, config: &LoadConfig, suffix: &str) -> Self {
+        Self::spawn(clients, recorder, config, suffix, None)
+    }
+
+    /// Like [`Self::start`], but uses no key that hashes to the ring position `idle_from` or beyond.
+    pub(crate) fn start_with_idle_shards(
+        clients: &[Client],
+        recorder: &Recorder,
+        config: &LoadConfig,
+        idle_from: Option<Position>,
+    ) -> Self {
+        Self::spawn(clients, recorder, config, "", idle_from)
+    }
+
+    fn spawn(
+        clients: &[Client],
+        recorder: &Recorder,
+        config: &LoadConfig,
+        suffix: &str,
+        idle_from: Option<Position>,
+    ) -> Self {
         let common = Arc::new(SharedState {
             config: config.clone(),
             recorder: recorder.clone(),
+            idle_from,
             is_stopping: AtomicBool::new(false),
             keys: Mutex::default(),
             elements: AtomicI64::new(1),
@@ -291,6 +315,14 @@ async fn final_read(caller: &Caller, key: &str) -> bool {
 }
 
 impl SharedState {
+    /// Appends underscores to `key` until it no longer belongs to an idle shard.
+    fn avoid_idle_shards(&self, mut key: String) -> String {
+        while self.idle_from.is_some_and(|from| ring::position(key.as_bytes()) >= from) {
+            key.push('_');
+        }
+        key
+    }
+
     fn written(&self, key: &str) {
         let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         if !keys.contains(key) {

@@ -54,7 +54,8 @@ impl Task {
     /// Returns a random key from the workload's current set of keys.
     fn key(&mut self) -> String {
         let age = self.common.recorder.micros() / 1_000_000 / self.common.config.key_secs.max(1);
-        format!("{}/{age}/{}", self.workload, self.random.u64(0..self.common.config.keys.max(1)))
+        let number = self.random.u64(0..self.common.config.keys.max(1));
+        self.common.avoid_idle_shards(format!("{}/{age}/{number}", self.workload))
     }
 
     async fn pause(&mut self) {

@@ -11,6 +11,8 @@ use crate::programs;
 /// Number of injected faults after which the chaos run stops. A time limit would give a busy machine less coverage than
 /// an idle one.
 const FAULTS: u64 = 4;
+/// The line that a run prints once its final rolling restart has finished.
+const RESTARTED: &str = "restart     all nodes, one at a time";
 
 #[test]
 fn real_processes_give_no_wrong_answer_under_kills_pauses_and_partitions() {
@@ -31,6 +33,27 @@ fn real_processes_give_no_wrong_answer_under_kills_pauses_and_partitions() {
 
     let runs = chaos::read_all(&fs::read_to_string(record).unwrap()).unwrap();
     assert!(runs[0].faults.values().sum::<u64>() >= FAULTS, "{report}");
+    assert!(report.contains(RESTARTED), "{report}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_aged_cluster_with_idle_shards_completes_a_rolling_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut run = Command::new(env!("CARGO_BIN_EXE_chaos"));
+    run.args(["--loopback", "--aged", "--secure", "--nemesis=none", "--tasks=6", "--pause-ms=60", "--directory=run"]);
+    run.arg("--server").arg(programs::directory().join("kv-server")).current_dir(directory.path());
+    let ended = Process::spawn_logged(&mut run, &directory.path().join("log")).unwrap().wait();
+
+    let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
+    let log = read("log");
+    assert_eq!(ended.unwrap().code(), Some(0), "{log}");
+    assert!(log.contains(RESTARTED), "{log}");
+
+    // The metrics were saved just before the restart, which proves little unless some data shard had an empty log.
+    let metrics = read("run/node-1.metrics");
+    let logs: Vec<_> = metrics.lines().filter(|line| line.starts_with("kv_shard_log_bytes{")).collect();
+    assert!(logs.iter().any(|line| !line.contains(r#"shard="0""#) && line.ends_with(" 0")), "{logs:?}");
 }
 
 /// A script that waits for the workload's writes. A run stops when its command exits, and fails if none of them was

@@ -65,6 +65,11 @@ impl Access {
             .tls(Tls::new(file("ca.pem")).certificate(file("user-admin.pem"), file("user-admin.key")))
     }
 
+    /// Returns the TLS configuration with the certificate of the user `admin`, or `None` without TLS.
+    pub(crate) fn admin_tls(&self) -> Option<&Arc<ClientConfig>> {
+        if let Self::Secure { admin, .. } = self { Some(admin) } else { None }
+    }
+
     /// Returns the URL with which a client connects to `endpoints` without a client certificate. With TLS, the URL
     /// includes the path of the CA certificate.
     pub(crate) fn url(&self, endpoints: &[String]) -> String {
@@ -99,20 +104,21 @@ impl Access {
         connected.map_err(|error| format!("{address} does not answer: {error}"))
     }
 
-    /// Returns a node's raw HTTP response to `GET /metrics`, or `None` if the request fails.
-    pub(crate) async fn metrics(&self, address: SocketAddr) -> Option<Vec<u8>> {
+    /// Returns a node's raw HTTP response to a GET of `path`, or `None` if the request fails.
+    pub(crate) async fn get(&self, address: SocketAddr, path: &str) -> Option<Vec<u8>> {
         let Self::Secure { admin, .. } = self else {
-            return get_metrics(TcpStream::connect(address).await.ok()?).await;
+            return get(TcpStream::connect(address).await.ok()?, path).await;
         };
         let mut without_http2 = ClientConfig::clone(admin);
         without_http2.alpn_protocols.clear();
         let endpoint = transport::endpoint(&address.to_string()).ok()?;
-        get_metrics(transport::open_tls(&endpoint, Arc::new(without_http2), None).await.ok()?).await
+        get(transport::open_tls(&endpoint, Arc::new(without_http2), None).await.ok()?, path).await
     }
 }
 
-async fn get_metrics(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<Vec<u8>> {
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: kv\r\nConnection: close\r\n\r\n").await.ok()?;
+async fn get(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> Option<Vec<u8>> {
+    let request = format!("GET {path} HTTP/1.0\r\nHost: kv\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.ok()?;
     let mut text = Vec::new();
     stream.read_to_end(&mut text).await.ok()?;
     Some(text)

@@ -19,8 +19,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
-
 use crate::{
     chaos::{
         machines::flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
@@ -204,12 +202,11 @@ impl<'a> Victim<'a> {
         Ok(())
     }
 
-    /// Checks that every shard accepts a write while the victim node is down.
+    /// Checks that every shard that isn't idle accepts a write while the victim node is down.
     async fn check_others_serve(&self) {
         let shards = self.world.arcs.borrow().shards();
-        let took = join_all(shards.iter().map(|shard| self.world.probe(*shard))).await;
-        let silent: Vec<_> =
-            shards.iter().zip(took).filter(|(_, took)| took.is_none()).map(|(shard, _)| shard).collect();
+        let probes = self.world.probe_busy(&shards).await;
+        let silent: Vec<_> = probes.into_iter().filter(|(_, took)| took.is_none()).map(|(shard, _)| shard).collect();
         if !silent.is_empty() && self.is_sole_fault() {
             self.world.record_missed_deadline(format!(
                 "without node {} no write was taken by shards {silent:?}",

@@ -18,7 +18,7 @@ mod slow_node;
 mod split;
 mod sync;
 mod transfer;
-mod upgrade;
+pub(super) mod upgrade;
 
 use std::{fmt, time::Duration};
 
@@ -237,7 +237,9 @@ impl Nemesis {
             Self::Drain => "a node is drained, until it is empty or for up to 20 s, and then filled again",
             Self::Split => "a shard is split in two",
             Self::Backup => "a backup is taken during transactions, restored on five new nodes, and checked",
-            Self::Upgrade => "nodes are upgraded one by one; some are rolled back while an older node remains",
+            Self::Upgrade => {
+                "an aged cluster is upgraded node by node; some are rolled back while an older one remains"
+            }
             Self::IndexLost => "a key index is deleted; the node must rebuild it and serve every key",
 
             Self::Isolate => "a leader is cut off from its followers but not its clients, which loses async writes",

@@ -12,7 +12,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
 use kv_client::ClusterStatus;
 use kv_core::types::ShardId;
 use tokio::time::sleep;
@@ -49,7 +48,7 @@ const STARVED_SEEN_PERCENT: usize = 90;
 const CPU_SLACK: Duration = Duration::from_millis(40);
 
 /// Kills and restarts the node that leads the most shards, and measures how long each of those shards takes to accept a
-/// write again.
+/// write again. Idle shards are not measured.
 pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     if world.is_stopping.get() {
@@ -71,10 +70,10 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
         world.record("kill", from, &[taken.node], format!("SIGKILL; it led {} shards", led.len()));
         world.cluster.borrow_mut().spawn(taken.node)
     };
-    let (waits, is_back) = tokio::join!(join_all(led.iter().map(|shard| world.probe(*shard))), back);
+    let (waits, is_back) = tokio::join!(world.probe_busy(&led), back);
     is_back?;
 
-    let took: Vec<_> = waits.into_iter().flatten().collect();
+    let took: Vec<_> = waits.into_iter().filter_map(|(_, took)| took).collect();
     // Only keep the times if no other fault was active, otherwise they don't measure the kill.
     if !took.is_empty() && alone.still_holds(world) {
         world.failovers.borrow_mut().kills.push(took);
@@ -131,9 +130,9 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
         }
         stood
     };
-    let (waits, stood) = tokio::join!(join_all(led.iter().map(|shard| world.probe(*shard))), hold);
+    let (waits, stood) = tokio::join!(world.probe_busy(&led), hold);
 
-    let took: Vec<_> = waits.into_iter().flatten().collect();
+    let took: Vec<_> = waits.into_iter().filter_map(|(_, took)| took).collect();
     if stood && !took.is_empty() && alone.still_holds(world) {
         world.failovers.borrow_mut().freezes.push(took);
     }

@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use kv_client::{Client, ClusterDetail, ClusterStatus, admin::Layout};
 use kv_core::types::ShardId;
 use kv_judge::{
@@ -25,7 +26,7 @@ use kv_judge::{
         run::{RunEvent, RunEventData},
     },
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use self::{arcs::Arcs, changes::Changes, failovers::Failovers};
@@ -51,6 +52,8 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(20);
 /// Maximum time to wait for the cluster to become healthy before injecting a fault. If it stays unhealthy, later
 /// failures can't be attributed to that fault, so the checks that depend on this are skipped.
 const SOLE_FAULT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for one request to a node's `/ready` endpoint.
+const READY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of replicas that every shard must have.
 pub(crate) const REPLICAS: usize = 3;
 /// The base for the client numbers of probe writes, which measure failover times. It is high enough that they don't
@@ -332,7 +335,8 @@ impl World {
         Ok(self.detail().await?.layout)
     }
 
-    async fn detail(&self) -> Result<ClusterDetail, String> {
+    /// Fetches the cluster's status and layout, and the details that each node reports.
+    pub(crate) async fn detail(&self) -> Result<ClusterDetail, String> {
         let detail = self.client.detailed_status().await.map_err(|error| error.to_string())?;
         self.arcs.borrow_mut().update(&detail.layout);
         Ok(detail)
@@ -380,6 +384,17 @@ impl World {
         until(time, async || self.unhealthy_reason().await.map_or(Ok(()), Err)).await
     }
 
+    /// Queries a node's `/ready` endpoint. If the node is not ready, the error is its reason, such as `not ready: …`.
+    pub(crate) async fn check_ready(&self, node: usize) -> Result<(), String> {
+        let address = self.cluster.borrow().addresses(node).http;
+        let access = self.cluster.borrow().access.clone();
+        let response = timeout(READY_REQUEST_TIMEOUT, access.get(address, "/ready")).await.ok().flatten();
+
+        let response = String::from_utf8_lossy_owned(response.unwrap_or_default());
+        let (head, body) = response.split_once("\r\n\r\n").ok_or("unreachable")?;
+        if head.split(' ').nth(1) == Some("200") { Ok(()) } else { Err(body.trim().to_owned()) }
+    }
+
     /// Waits up to `time` for a node to exit, and returns its exit status. Returns `None` on timeout.
     pub(crate) async fn wait_for_exit(&self, node: usize, time: Duration) -> Option<ExitStatus> {
         until(time, async || self.cluster.borrow_mut().take_exit_status(node).ok_or(())).await.ok()
@@ -390,6 +405,13 @@ impl World {
     pub(crate) fn caller(&self) -> Caller {
         self.probes.set(self.probes.get() + 1);
         Caller::new(self.client.clone(), self.recorder.clone(), self.probes.get(), PROBE_DEADLINE)
+    }
+
+    /// Probes those of `shards` that the run doesn't leave idle, concurrently. Returns each of them with the result of
+    /// [`Self::probe`].
+    pub(crate) async fn probe_busy(&self, shards: &[ShardId]) -> Vec<(ShardId, Option<Duration>)> {
+        let busy = shards.iter().copied().filter(|shard| !self.arcs.borrow().is_idle(*shard));
+        join_all(busy.map(async |shard| (shard, self.probe(shard).await))).await
     }
 
     /// Writes a key in `shard`, and returns how long the write took. Returns `None` if it failed.
