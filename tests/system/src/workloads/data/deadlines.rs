@@ -111,7 +111,8 @@ async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
         }
         // Read most frequently near the expiry time, to catch keys that expire only slightly early.
         let distance = (lifetime.called + lifetime.ttl).abs_diff(task.now());
-        sleep((distance / 3).clamp(Duration::from_millis(10), Duration::from_millis(300))).await;
+        let pause = (distance / 3).max(task.slowed(Duration::from_millis(10)));
+        sleep(pause.min(task.slowed(Duration::from_millis(300)))).await;
     }
 }
 

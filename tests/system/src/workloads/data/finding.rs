@@ -30,6 +30,12 @@ impl Finding {
         Self { workload, summary, evidence: Vec::new(), violations: 0, idle: None, unread: None }
     }
 
+    /// Returns the name of the checked workload.
+    #[must_use]
+    pub fn workload(&self) -> &'static str {
+        self.workload
+    }
+
     pub(super) fn record_violation(&mut self, evidence: String) {
         self.violations += 1;
         if self.evidence.len() < SHOWN_MAX {

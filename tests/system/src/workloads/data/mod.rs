@@ -29,13 +29,14 @@ mod sales;
 mod snapshots;
 mod topics;
 mod transfers;
+mod tuning;
 mod watches;
 
 use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -46,7 +47,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub use self::{finding::Finding, publishes::Dialer};
+pub use self::{
+    finding::Finding,
+    publishes::Dialer,
+    tuning::{IdleArcs, Observer, TaskId, Tuning},
+};
 
 /// Maximum delay between a task's calls, in milliseconds. The average is half of this.
 const PAUSE_MILLIS_MAX: u64 = 100;
@@ -90,6 +95,15 @@ struct SharedState {
     prefix: String,
     began: Instant,
     is_stopping: AtomicBool,
+    tuning: Tuning,
+    /// Number of tasks created so far, from which each task gets its id.
+    tasks: AtomicUsize,
+}
+
+impl SharedState {
+    fn next_task_id(&self, workload: &'static str) -> TaskId {
+        TaskId { workload, number: self.tasks.fetch_add(1, Ordering::Relaxed) }
+    }
 }
 
 impl DataLoad {
@@ -99,6 +113,19 @@ impl DataLoad {
     /// # Errors
     /// Fails if the initial accounts or topics can't be created.
     pub async fn start(clients: &[Client], chosen: WorkloadSelection, seed: u64) -> Result<Option<Self>, String> {
+        Self::start_tuned(clients, chosen, Tuning::default(), seed).await
+    }
+
+    /// Starts the `chosen` workloads like [`Self::start`], and adapts them to a long run with `tuning`.
+    ///
+    /// # Errors
+    /// Fails if the initial accounts or topics can't be created.
+    pub async fn start_tuned(
+        clients: &[Client],
+        chosen: WorkloadSelection,
+        tuning: Tuning,
+        seed: u64,
+    ) -> Result<Option<Self>, String> {
         let has_publishes = !chosen.publish_dialers.is_empty();
         if !(chosen.data || chosen.topics || has_publishes || chosen.snapshots) {
             return Ok(None);
@@ -112,9 +139,16 @@ impl DataLoad {
             prefix: format!("kv-check/{:016x}/", fastrand::u64(..)),
             began: Instant::now(),
             is_stopping: AtomicBool::new(false),
+            tuning,
+            tasks: AtomicUsize::new(0),
         });
         let mut random = fastrand::Rng::with_seed(seed);
-        let mut task = |name| Task { common: common.clone(), name, random: random.fork(), failures: Arc::default() };
+        let mut task = |name| Task {
+            common: common.clone(),
+            id: common.next_task_id(name),
+            random: random.fork(),
+            failures: Arc::default(),
+        };
 
         let mut workloads = Vec::new();
         if chosen.topics {
@@ -191,8 +225,7 @@ impl DataLoad {
 #[derive(Debug)]
 struct Task {
     common: Arc<SharedState>,
-    /// The name of the workload that this task belongs to.
-    name: &'static str,
+    id: TaskId,
     random: fastrand::Rng,
     /// The count and the most recent error for each kind of failed call. This is shared by all tasks of the workload.
     failures: Arc<Mutex<BTreeMap<String, (u64, Error)>>>,
@@ -203,7 +236,7 @@ impl Task {
     fn fork(&mut self) -> Self {
         Self {
             common: self.common.clone(),
-            name: self.name,
+            id: self.common.next_task_id(self.id.workload),
             random: self.random.fork(),
             failures: self.failures.clone(),
         }
@@ -214,9 +247,15 @@ impl Task {
         self.common.clients[self.random.usize(..self.common.clients.len())].clone()
     }
 
-    /// Returns the full key for `rest`, under this run's and this workload's prefix.
+    /// Returns the prefix of all keys of this workload in this run.
+    fn prefix(&self) -> String {
+        format!("{}{}/", self.common.prefix, self.id.workload)
+    }
+
+    /// Returns the full key for `rest`, under this run's and this workload's prefix. The key is padded if it would
+    /// otherwise belong to an idle shard.
     fn key(&self, rest: &str) -> String {
-        format!("{}{}/{rest}", self.common.prefix, self.name)
+        self.common.tuning.idle.place_key(self.prefix() + rest)
     }
 
     /// Returns the time elapsed since the workloads started.
@@ -228,9 +267,15 @@ impl Task {
         self.common.is_stopping.load(Ordering::Relaxed)
     }
 
+    /// Lengthens `pause` by the run's slowdown factor, unless the workload is stopping.
+    fn slowed(&self, pause: Duration) -> Duration {
+        if self.is_stopping() { pause } else { pause * self.common.tuning.slowdown }
+    }
+
     /// Sleeps for a random delay, then returns whether the task should keep running.
     async fn pause_and_continue(&mut self) -> bool {
-        sleep(Duration::from_millis(self.random.u64(1..=PAUSE_MILLIS_MAX))).await;
+        let pause = Duration::from_millis(self.random.u64(1..=PAUSE_MILLIS_MAX));
+        sleep(self.slowed(pause)).await;
         !self.is_stopping()
     }
 
@@ -248,6 +293,9 @@ impl Task {
     /// Counts `result` in the workload's failure statistics if it is an error, and returns it unchanged. Conflicts are
     /// expected, and are not counted.
     fn record_failure<T>(&self, result: kv_client::Result<T>) -> kv_client::Result<T> {
+        if let Some(observer) = &self.common.tuning.observer {
+            observer.call_returned(self.id, result.as_ref().err());
+        }
         if let Err(error) = &result
             && error.kind() != ErrorKind::Conflict
         {
@@ -275,7 +323,7 @@ impl Task {
 
     /// Reads all of this workload's keys with a linearizable scan, retrying on errors.
     async fn scan(&mut self) -> Result<Vec<KeyEntry>, String> {
-        let prefix = self.key("");
+        let prefix = self.prefix();
         let scan = |client: Client| client.scan_prefix(&prefix).consistency(Consistency::Linearizable).into_future();
         self.retry(scan).await.map_err(|error| format!("no scan of {prefix} succeeded in the end: {error}"))
     }
@@ -294,6 +342,14 @@ impl Task {
             }
         }
         finding
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        if let Some(observer) = &self.common.tuning.observer {
+            observer.task_finished(self.id);
+        }
     }
 }
 

@@ -174,7 +174,8 @@ async fn write(task: &mut Task, shared: SharedKey, change: Change) -> Result<Vec
     match change {
         Change::Put => _ = task.retry(|client| client.put(&key, "new").into_future()).await?,
         Change::Transaction => {
-            let transaction = Transaction::new().put(format!("{key}/log"), "changed").put(&key, "new");
+            let log = task.common.tuning.idle.place_key(format!("{key}/log"));
+            let transaction = Transaction::new().put(log, "changed").put(&key, "new");
             task.retry(|client| client.transact(transaction.clone()).into_future()).await?;
         }
         Change::Release | Change::Expiry => {}

@@ -16,7 +16,7 @@ use kv_client::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Finding, RETRY_DELAY, RETRY_TIMEOUT, SharedState, Task, deadlines::DRIFT_ONE_IN, number, text};
+use super::{Finding, IdleArcs, RETRY_DELAY, RETRY_TIMEOUT, SharedState, Task, deadlines::DRIFT_ONE_IN, number, text};
 
 const PUBLISHERS: usize = 3;
 const PARTITIONS: usize = 3;
@@ -59,7 +59,8 @@ struct Delivery {
 /// Returns handles to the workload's two topics: one that a subscriber reads as a log, and one that consumer groups
 /// read as a queue.
 pub(super) fn topics(common: &SharedState, client: &Client) -> [Topic; 2] {
-    ["log", "queue"].map(|name| client.topic(common.prefix.replace('/', ".") + name))
+    let prefix = common.prefix.replace('/', ".");
+    ["log", "queue"].map(|name| client.topic(common.tuning.idle.place_topic(&format!("{prefix}{name}"), PARTITIONS)))
 }
 
 fn any_topics(task: &mut Task) -> [Topic; 2] {
@@ -109,8 +110,9 @@ pub(super) async fn run(mut task: Task) -> Finding {
 
     match task.scan().await {
         Ok(keys) => {
-            let begin = task.key("").len();
-            record.keys = keys.iter().map(|entry| (text(&entry.key[begin..]), number(&entry.value))).collect();
+            let begin = task.prefix().len();
+            let name = |key: &[u8]| text(&key[begin..]).trim_end_matches(IdleArcs::PADDING).to_owned();
+            record.keys = keys.iter().map(|entry| (name(&entry.key), number(&entry.value))).collect();
             task.complete(judge(record))
         }
         Err(error) => {
@@ -145,8 +147,8 @@ async fn consume(mut task: Task, group: &str, is_drained: &AtomicBool) -> Vec<De
     while !is_drained.load(Ordering::Relaxed) {
         let [_, queue] = any_topics(&mut task);
         let called = task.now();
-        let claimed =
-            task.record_failure(queue.consume(group).visibility(VISIBILITY).batch(4).claim(RETRY_DELAY).await);
+        let wait = task.slowed(RETRY_DELAY);
+        let claimed = task.record_failure(queue.consume(group).visibility(VISIBILITY).batch(4).claim(wait).await);
         let answered = task.now();
         let stalls = !task.is_stopping() && task.random.u32(..30) == 0;
         if stalls || claimed.is_err() {
@@ -188,7 +190,7 @@ async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool)
             Err(error) if matches!(error.kind(), ErrorKind::HistoryLost | ErrorKind::NotFound) => {
                 return record.faults.push(error.to_string());
             }
-            _ => sleep(RETRY_DELAY).await,
+            _ => sleep(task.slowed(RETRY_DELAY)).await,
         }
 
         if is_drained.load(Ordering::Relaxed) {

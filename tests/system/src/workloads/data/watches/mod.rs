@@ -43,7 +43,7 @@ pub(super) async fn run(mut task: Task) -> Finding {
     for (initial, resumes) in WATCHERS {
         // A watch without an initial listing must start before the first put. One with a listing starts while puts are
         // in progress.
-        let watching = if initial { None } else { start(&mut task, false).await };
+        let watching = if initial { None } else { start(&mut task.fork(), false).await };
         watchers.push(watch(task.fork(), watching, resumes, goal.clone()));
     }
     let writers = join_all((0..WRITERS).map(|writer| write(task.fork(), writer)));
@@ -82,7 +82,7 @@ async fn write(mut task: Task, writer: usize) -> Vec<((String, i64), PutOutcome)
 }
 
 async fn start(task: &mut Task, initial: bool) -> Option<Watching> {
-    let prefix = task.key("");
+    let prefix = task.prefix();
     let start = |client: Client| {
         let watch = client.watch_prefix(&prefix);
         if initial { watch.initial() } else { watch }.into_future()
@@ -154,7 +154,7 @@ async fn resume(task: &mut Task, token: &str, watched: &mut WatcherLog) -> Optio
         watched.seen.push(WatchObservation::Wrong(format!("the token {token}, which can't be parsed")));
         return None;
     };
-    let result = task.client().watch_prefix(task.key("")).after(parsed).await;
+    let result = task.client().watch_prefix(task.prefix()).after(parsed).await;
     let watching = task.record_failure(result).ok()?;
     watched.seen.push(WatchObservation::Resumed);
     Some(watching)
