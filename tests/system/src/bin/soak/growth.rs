@@ -3,8 +3,7 @@
 //! The input is a series of samples, taken under load during the steady stretch. No process restarts in that stretch,
 //! so nothing resets a leak. The series is cut into four equal windows:
 //!
-//! 1. The first window is ignored. Caches, the WAL's spare segments, the watch history and the retained backups fill up
-//!    in it.
+//! 1. The first window is ignored. Caches, the watch history and the retained backups fill up in it.
 //! 2. The *level* of each other window is its median, which hides spikes and the sawtooth of checkpoints and
 //!    compactions.
 //! 3. Usage *grows* if the last level exceeds the first by more than the tolerance, and also exceeds the middle level

@@ -1,5 +1,8 @@
 //! Samples the resource usage of the nodes, the clients and the backup store, and applies the [`growth`](crate::growth)
 //! rule to each series.
+//!
+//! The WAL has a fixed limit instead. An idle shard may keep the oldest segment until the WAL reaches 512 MiB, so its
+//! size is a sawtooth whose period is longer than the rule's windows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,6 +21,9 @@ use crate::{
 };
 
 const MIB: u64 = 1 << 20;
+/// Maximum size of a WAL: the 512 MiB at which it asks shards to release old segments, eight spares, and four segments
+/// that may be written until the shards have done so.
+const WAL_BYTES_MAX: u64 = (512 + (8 + 4) * 16) * MIB;
 /// The name of the backup store in the run's directory.
 pub(crate) const STORE: &str = "backups";
 
@@ -29,7 +35,7 @@ enum Resource {
     /// Open file descriptors, minus one for each existing data file that is open. Those vary with compactions, and
     /// would hide a slow leak of sockets or deleted files.
     Descriptors,
-    /// Number of files.
+    /// Number of files outside the WAL.
     Files,
     /// Size of the WAL, including its spare segments, in bytes.
     Wal,
@@ -45,8 +51,7 @@ impl Resource {
             Self::Descriptors => 6,
             // Each shard's deltas accumulate until about eight are compacted.
             Self::Files => 30,
-            // The WAL keeps its peak size as spares, and a new peak adds a segment or two.
-            Self::Wal => 32 * MIB,
+            Self::Wal => WAL_BYTES_MAX,
             Self::Disk => 24 * MIB,
         }
     }
@@ -79,7 +84,8 @@ pub(crate) struct Samples {
     latest: BTreeMap<Resource, u64>,
     /// The last known CPU time of each process that has been sampled, including this one.
     cpu: BTreeMap<u32, Duration>,
-    memory_peak: u64,
+    /// The resources that have exceeded their fixed limits. Each is reported only once.
+    exceeded: BTreeSet<Resource>,
     /// The highest number of WAL segments that any node has released.
     pub(crate) released_segments: u64,
 }
@@ -95,7 +101,7 @@ impl Samples {
             steady: BTreeMap::new(),
             latest: BTreeMap::new(),
             cpu: BTreeMap::new(),
-            memory_peak: 0,
+            exceeded: BTreeSet::new(),
             released_segments: 0,
         })
     }
@@ -129,11 +135,11 @@ impl Samples {
         }
 
         // The manual advises a container limit of twice the budget.
-        let memory = self.latest.get(&Resource::Memory).copied().unwrap_or(0);
-        if memory > 2 * MEMORY_BYTES && self.memory_peak <= 2 * MEMORY_BYTES {
-            monitor.fail(format_args!("a node uses {} MiB, more than twice its memory budget", memory / MIB));
+        for (resource, limit) in [(Resource::Memory, 2 * MEMORY_BYTES), (Resource::Wal, WAL_BYTES_MAX)] {
+            if self.latest.get(&resource).is_some_and(|value| *value > limit) && self.exceeded.insert(resource) {
+                monitor.fail(format_args!("a node's {} exceeds {}", resource.name(), resource.format(limit)));
+            }
         }
-        self.memory_peak = self.memory_peak.max(memory);
     }
 
     /// Measures a node. Returns `None` if its process has exited.
@@ -156,7 +162,7 @@ impl Samples {
         Some([
             (Resource::Memory, usage.resident_bytes),
             (Resource::Descriptors, (targets.len() - open_files.len()) as u64),
-            (Resource::Files, files.len() as u64),
+            (Resource::Files, (files.len() - wal().count()) as u64),
             (Resource::Wal, wal_bytes),
             (Resource::Disk, files.values().sum::<u64>() - wal_bytes),
         ])

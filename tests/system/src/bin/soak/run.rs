@@ -49,7 +49,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const BACKUP_INTERVAL: Duration = Duration::from_secs(45);
 /// Maximum time for the workloads of a step to make their final reads, and again to delete their keys.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(180);
-/// Minimum number of WAL segments that a node must release in a run whose growth is checked.
+/// Planned volume of writes, in KiB, from which a run must release WAL segments. A WAL may keep its first 512 MiB.
+const RELEASING_KIB_MIN: u64 = 1 << 20;
+/// Minimum number of WAL segments that a node must release in a run that writes [`RELEASING_KIB_MIN`].
 const RELEASED_SEGMENTS_MIN: u64 = 10;
 
 /// Runs the soak test, and returns whether all requirements were met.
@@ -139,7 +141,7 @@ async fn soak(options: &Options, server: &Path, directory: &Path, monitor: &Arc<
         () = run.observe() => {}
     }
     cluster.supervise();
-    run.check_coverage(is_growth_checked);
+    run.check_coverage();
     Ok(run.summary(is_growth_checked))
 }
 
@@ -342,7 +344,7 @@ impl Run<'_> {
     }
 
     /// Fails a run that did not exercise what it is meant to.
-    fn check_coverage(&self, is_growth_checked: bool) {
+    fn check_coverage(&self) {
         let coverage = self.coverage.borrow();
         // A single step can be too short for a workload's rarer operations.
         for (_, reason) in coverage.inconclusive.values().filter(|(steps, _)| *steps >= coverage.checked_steps) {
@@ -352,7 +354,8 @@ impl Run<'_> {
             self.monitor.fail("no shard was idle under load");
         }
         let released = self.samples.borrow().released_segments;
-        if is_growth_checked && released < RELEASED_SEGMENTS_MIN {
+        let planned_kib = self.options.secs * u64::from(self.options.kib_per_second);
+        if planned_kib >= RELEASING_KIB_MIN && released < RELEASED_SEGMENTS_MIN {
             self.monitor.fail(format_args!("no node released more than {released} WAL segments"));
         }
     }
