@@ -3,7 +3,8 @@
 //! A node counts as *aged* once its metrics show all of the following:
 //!
 //! - Its WAL has recycled every segment that it had before.
-//! - Most of its replicas have an empty Raft log, including that of the meta shard.
+//! - Most of its replicas of data shards have an empty Raft log.
+//! - Its Raft log of the meta shard is truncated up to the last few entries.
 //! - It has compacted checkpoint files.
 //!
 //! With a large memory budget, a node only empties an idle shard's log when the WAL reaches 512 MiB, which takes too
@@ -11,18 +12,18 @@
 //! requires [`AGING_FLAGS`], and fills the logs with *padding*: large transactions whose requirement fails. They pass
 //! through the WAL and change the client's session, but no key and no revision.
 //!
-//! Each step looks at the metrics, and then sends padding in one of two ways:
+//! Each step pads one shard whose log has entries, with enough bytes to trigger a checkpoint. The log then ends at a
+//! confirmed checkpoint, and is among the node's largest, so the node truncates all of it when later padding needs the
+//! memory. The last three shards stay busy, which rolls the WAL over and produces files to compact.
 //!
-//! - **One shard** gets enough to trigger a checkpoint. Its log then ends at a confirmed checkpoint, and is among the
-//!   node's largest, so the node truncates all of it when later padding needs the memory. The last three shards stay
-//!   busy, which rolls the WAL over and produces files to compact.
-//! - The meta shard can't be padded. So **a burst** gives several shards too little for a checkpoint, but together more
-//!   than the node's limit. The node then checkpoints and truncates all its logs. Depending on timing, a log may keep
-//!   one last checkpoint mark, so it can take several bursts.
+//! The meta shard can't be padded. A node checkpoints it and truncates its log when the WAL reaches four segments. That
+//! usually empties the log. But if a checkpoint already covered some of its entries, or if the nodes get there at
+//! different times, the log keeps one checkpoint mark, which no client can reliably remove. A test that wants an empty
+//! log should therefore raise `--checkpoint-ticks`, or age the cluster in its first minute.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use kv_client::{Bytes, Client, ErrorKind, Revision, Transaction};
 use kv_core::{
     ring,
@@ -40,36 +41,44 @@ use super::{
 pub const AGING_FLAGS: [&str; 2] = ["--memory-bytes", "128MiB"];
 
 /// Maximum time for aging a cluster. It usually takes a few seconds.
-const AGING_TIMEOUT: Duration = Duration::from_secs(300);
+const AGING_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum time to wait for the checkpoint that one step should cause. The next step then proceeds without it.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for which a node may fail to return its metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between scrapes while waiting for checkpoints.
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Padding for a single shard: enough to trigger a checkpoint, but less than the 2 MiB that a log retains afterwards.
+/// Size of one step's padding: enough to trigger a checkpoint, but less than the 2 MiB that a log retains afterwards.
 const PADDING_BYTES: usize = 2_040_000;
-/// Padding for each shard of a burst: just too little to trigger a checkpoint.
-const BURST_PADDING_BYTES: usize = 1_340_000;
-/// Number of a node's shards that a burst pads.
-const BURST_SHARDS: usize = 6;
+/// Maximum number of padded logs that may fit into a node's memory.
+const BUSY_SHARDS_MAX: usize = 3;
+/// Maximum size of the meta shard's log that counts as truncated. It allows for a few marks and new leaders' entries.
+const META_LOG_BYTES_MAX: u64 = 512;
 
 /// Ages the running cluster whose nodes serve HTTP at the addresses `nodes`, without changing any key. With TLS, `tls`
 /// holds the certificates for fetching their metrics.
 ///
-/// Afterwards, each node has rolled its WAL over and compacted files, and most of its Raft logs are empty, including
-/// that of the meta shard. The next write to a shard, or a change of its leader, ends that state for the shard.
+/// Afterwards, each node has rolled its WAL over and compacted files, and most of its Raft logs are empty. That of the
+/// meta shard may keep a checkpoint mark. The next write to a shard, or a change of its leader, adds to its log again.
 ///
-/// The nodes must run with [`AGING_FLAGS`], and have at least six shards each, or none. Nothing else should write in the
-/// meantime. On a busy machine, first set `slow-ms` to 0, because the detection of slow nodes moves leaderships.
+/// The nodes must run with [`AGING_FLAGS`], and have at least seven replicas each, or none. Nothing else should write
+/// in the meantime. On a busy machine, first set `slow-ms` to 0, because the detection of slow nodes moves leaderships.
 ///
 /// # Errors
 /// Fails if the nodes don't meet these requirements, if a call fails, or if the metrics don't show an aged cluster in
 /// time.
 pub async fn age(client: &Client, nodes: &[SocketAddr], tls: Option<&Arc<ClientConfig>>) -> Result<(), String> {
     let began = Instant::now();
-    let mut aging = Aging { client, addresses: nodes, tls, nodes: Vec::new(), steps: 0, padded_at: BTreeMap::new() };
+    let mut aging = Aging {
+        client,
+        addresses: nodes,
+        tls,
+        nodes: Vec::new(),
+        steps: 0,
+        padded_at: BTreeMap::new(),
+        arcs: BTreeMap::new(),
+    };
     aging.refresh().await?;
     aging.nodes.iter().try_for_each(NodeProgress::check_requirements)?;
 
@@ -77,14 +86,9 @@ pub async fn age(client: &Client, nodes: &[SocketAddr], tls: Option<&Arc<ClientC
         if began.elapsed() > AGING_TIMEOUT {
             return Err(format!("a node is not aged after {} steps: {missing}: {:?}", aging.steps, node.now));
         }
-        if aging.nodes.iter().any(NodeProgress::has_meta_entries) {
-            aging.pad(&aging.shards_for_burst(), BURST_PADDING_BYTES).await?;
-            aging.wait_for_checkpoint(META_SHARD).await?;
-        } else {
-            let shard = aging.next_shard(node);
-            aging.pad(&[shard], PADDING_BYTES).await?;
-            aging.wait_for_checkpoint(shard).await?;
-        }
+        let shard = aging.next_shard(node);
+        aging.pad(shard).await?;
+        aging.wait_for_checkpoint(shard).await?;
     }
     Ok(())
 }
@@ -98,6 +102,8 @@ struct Aging<'a> {
     steps: u64,
     /// The step in which each shard was last padded.
     padded_at: BTreeMap<ShardId, u64>,
+    /// The range of ring positions that each shard owns.
+    arcs: BTreeMap<ShardId, RangeInclusive<u64>>,
 }
 
 impl Aging<'_> {
@@ -120,68 +126,59 @@ impl Aging<'_> {
         node.data_shards().min_by_key(order).unwrap_or_default()
     }
 
-    /// Returns shards that include [`BURST_SHARDS`] on each node with a replica of the meta shard. All of these nodes
-    /// must truncate together, because one node's checkpoint mark would end up in the others' logs.
-    fn shards_for_burst(&self) -> Vec<ShardId> {
-        let mut chosen = Vec::new();
-        for node in self.nodes.iter().filter(|node| node.now.replicas.contains_key(&META_SHARD)) {
-            let (covered, others): (Vec<_>, Vec<_>) = node.data_shards().partition(|shard| chosen.contains(shard));
-            chosen.extend(others.into_iter().take(BURST_SHARDS.saturating_sub(covered.len())));
-        }
-        chosen
-    }
-
-    /// Concurrently adds `bytes` of padding to the log of each of `shards`.
-    async fn pad(&mut self, shards: &[ShardId], bytes: usize) -> Result<(), String> {
+    /// Adds padding to the log of `shard`.
+    async fn pad(&mut self, shard: ShardId) -> Result<(), String> {
         self.steps += 1;
-        self.padded_at.extend(shards.iter().map(|shard| (*shard, self.steps)));
+        self.padded_at.insert(shard, self.steps);
 
-        let layout = self.client.admin().shards().await.map_err(|error| format!("no list of shards: {error}"))?;
-        let arcs = layout.iter().filter(|shard| shards.contains(&shard.shard)).filter_map(|shard| shard.arc.clone());
-        let calls = arcs.filter_map(|arc| {
-            let mut tags = (0_u64..).map(|number| format!("aging/{{{number}}}"));
-            let tag = tags.find(|tag| arc.contains(&ring::position(tag.as_bytes()).0))?;
-            Some(self.client.transact(padding(&tag, bytes)).into_future())
-        });
-        for result in join_all(calls).await {
-            match result.map_err(|error| (error.kind(), error)) {
-                // Padding has no effect, so a call that a busy node didn't finish merely wastes the step.
-                Err((ErrorKind::Conflict | ErrorKind::Overloaded | ErrorKind::Timeout, _)) => {}
-                Err((_, error)) => return Err(format!("a transaction that pads the log failed: {error}")),
-                Ok(_) => return Err("a transaction that pads the log was committed".to_owned()),
+        // A shard that was just split off may not be on the map yet. It gets its turn again later.
+        let Some(tag) = self.tag_of(shard).await? else { return Ok(()) };
+        match self.client.transact(padding(&tag)).await {
+            // Padding has no effect, so a call that a busy node didn't finish merely wastes the step.
+            Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Overloaded | ErrorKind::Timeout) => {
+                Ok(())
             }
+            Err(error) => Err(format!("a transaction that pads the log failed: {error}")),
+            Ok(_) => Err("a transaction that pads the log was committed".to_owned()),
         }
-        Ok(())
     }
 
-    /// Refreshes the metrics until all replicas of `shard` have confirmed a new checkpoint, and its log has stopped
-    /// changing. Gives up without an error after [`CHECKPOINT_TIMEOUT`].
+    /// Returns a key prefix whose hash tag belongs to `shard`, or `None` if the shard is not on the map.
+    async fn tag_of(&mut self, shard: ShardId) -> Result<Option<String>, String> {
+        if !self.arcs.contains_key(&shard) {
+            let shards = self.client.admin().shards().await.map_err(|error| format!("no list of shards: {error}"))?;
+            self.arcs = shards.into_iter().filter_map(|shard| Some((shard.shard, shard.arc?))).collect();
+        }
+        let Some(arc) = self.arcs.get(&shard) else { return Ok(None) };
+        let mut tags = (0..=u64::MAX).map(|number| format!("aging/{{{number}}}"));
+        Ok(tags.find(|tag| arc.contains(&ring::position(tag.as_bytes()).0)))
+    }
+
+    /// Refreshes the metrics until all replicas of `shard` have confirmed a checkpoint of the padding, or for at most
+    /// [`CHECKPOINT_TIMEOUT`]. Several unconfirmed paddings would make a node write a mark to each of its logs.
     async fn wait_for_checkpoint(&mut self, shard: ShardId) -> Result<(), String> {
         let began = Instant::now();
-        let applied_before = self.replicas(shard).iter().map(|replica| replica.applied).max();
-        let is_confirmed =
-            |replica: &ReplicaMetrics| Some(replica.applied) > applied_before && replica.unconfirmed == 0;
+        let applied_before = self.replicas(shard).map(|replica| replica.applied).max().unwrap_or(0);
+        // The padding and the mark are two entries. A new leader's entry may follow them.
+        let is_confirmed = |replica: &ReplicaMetrics| replica.applied >= applied_before + 2 && replica.unconfirmed <= 1;
         loop {
-            let previous = self.replicas(shard);
             sleep(SCRAPE_INTERVAL).await;
             self.refresh().await?;
-
-            let replicas = self.replicas(shard);
-            if (replicas == previous && replicas.iter().all(is_confirmed)) || began.elapsed() > CHECKPOINT_TIMEOUT {
+            if self.replicas(shard).all(is_confirmed) || began.elapsed() > CHECKPOINT_TIMEOUT {
                 return Ok(());
             }
         }
     }
 
-    fn replicas(&self, shard: ShardId) -> Vec<ReplicaMetrics> {
-        self.nodes.iter().filter_map(|node| node.now.replicas.get(&shard).copied()).collect()
+    fn replicas(&self, shard: ShardId) -> impl Iterator<Item = &ReplicaMetrics> {
+        self.nodes.iter().filter_map(move |node| node.now.replicas.get(&shard))
     }
 }
 
-/// Returns a transaction of about `bytes` bytes for the shard of `tag`. It requires a revision that no key reaches.
-fn padding(tag: &str, bytes: usize) -> Transaction {
+/// Returns a transaction of [`PADDING_BYTES`] for the shard of `tag`. It requires a revision that no key reaches.
+fn padding(tag: &str) -> Transaction {
     // A single value can't be that large.
-    let half = Bytes::from(vec![0; bytes / 2]);
+    let half = Bytes::from(vec![0; PADDING_BYTES / 2]);
     Transaction::new()
         .require(tag, Revision(u64::MAX))
         .put(format!("{tag}/1"), half.clone())
@@ -207,11 +204,11 @@ impl NodeProgress {
     }
 
     fn check_requirements(&self) -> Result<(), String> {
-        if self.now.logs_bytes_max >= (BURST_SHARDS * BURST_PADDING_BYTES) as u64 {
+        if self.now.logs_bytes_max >= ((BUSY_SHARDS_MAX + 1) * PADDING_BYTES) as u64 {
             return Err(format!("only nodes that run with `{}` can be aged", AGING_FLAGS.join(" ")));
         }
-        if !self.now.replicas.is_empty() && self.data_shards().count() < BURST_SHARDS {
-            return Err(format!("only nodes with at least {BURST_SHARDS} shards can be aged"));
+        if (1..=2 * BUSY_SHARDS_MAX).contains(&self.now.replicas.len()) {
+            return Err(format!("only nodes with more than {} replicas can be aged", 2 * BUSY_SHARDS_MAX));
         }
         Ok(())
     }
@@ -220,20 +217,16 @@ impl NodeProgress {
         self.now.replicas.keys().copied().filter(|shard| *shard != META_SHARD)
     }
 
-    fn has_meta_entries(&self) -> bool {
-        self.now.replicas.get(&META_SHARD).is_some_and(|replica| replica.log_bytes > 0)
-    }
-
     /// Returns why the node is not aged yet, or `None` if it is aged or has no replicas.
     fn missing(&self) -> Option<&'static str> {
         let replicas = &self.now.replicas;
-        let empty = replicas.values().filter(|replica| replica.log_bytes == 0).count();
+        let busy = self.data_shards().filter(|shard| replicas[shard].log_bytes > 0).count();
         let written_bytes = self.now.wal_written_bytes.saturating_sub(self.wal_written_bytes_before);
         if replicas.is_empty() {
             None
-        } else if self.has_meta_entries() {
-            Some("the meta shard's log has entries")
-        } else if 2 * empty <= replicas.len() {
+        } else if replicas.get(&META_SHARD).is_some_and(|replica| replica.log_bytes > META_LOG_BYTES_MAX) {
+            Some("the meta shard's log is not truncated")
+        } else if busy > BUSY_SHARDS_MAX.max(replicas.len() / 3) {
             Some("too few logs are empty")
         } else if written_bytes <= self.now.wal_bytes {
             Some("the WAL has not rolled over")
