@@ -85,8 +85,8 @@ fn a_backup_notices_requests_for_keys_but_not_its_own() {
 }
 
 #[test]
-fn a_file_gets_messages_in_batches_up_to_one_of_several_lines() {
-    let cluster = with_topic("--queue --group g");
+fn a_file_gets_messages_in_batches_and_one_of_several_lines_fails_its_attempt() {
+    let cluster = with_topic("--queue --group g --max-attempts 1");
     let lines: String = (0..200).map(|number| format!("{number}\n")).collect();
     cluster.run(&words("publish t"), lines.as_bytes()).ok();
     cluster.ok("publish t two\nlines");
@@ -96,7 +96,9 @@ fn a_file_gets_messages_in_batches_up_to_one_of_several_lines() {
     let mut consume = cluster.command(&words("consume t --group g --wait 0"));
     let ended = consume.stdout(File::create(&path).unwrap()).output().unwrap();
     assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-    assert_eq!(fs::read_to_string(path).unwrap(), lines);
+    assert_eq!(fs::read_to_string(path).unwrap(), lines + "last\n");
     assert!(served(&cluster, "execute") < 100);
-    assert_eq!(cluster.ok("consume t --group g --wait 0 -o raw"), "two\nlines\nlast\n");
+    assert!(cluster.ok("topic dead t -o json").contains("several lines"));
+    cluster.ok("topic retry t");
+    assert_eq!(cluster.ok("consume t --group g --limit 1 -o raw"), "two\nlines\n");
 }

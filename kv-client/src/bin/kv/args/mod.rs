@@ -172,8 +172,8 @@ pub(crate) enum Command {
     ///
     /// Without a command, kv prints the messages. If the output is a pipe, on Linux, kv acknowledges each message once
     /// it has been read from the pipe. Note that with --batch, a program such as `head` reads more messages than it
-    /// prints. Unless you pass -o raw or -o json, kv exits with status 1 at a piped message of several lines, which
-    /// stays in the queue.
+    /// prints. Unless you pass -o raw or -o json, kv doesn't print a message of several lines to a pipe or file. Its
+    /// attempt fails, and kv continues with the next message.
     #[command(examples = &["kv consume mails --group senders --jobs 8 -- ./send-mail"])]
     Consume(Consume),
     /// Write keys to standard output as JSON lines

@@ -2,7 +2,7 @@
 //! [prints them](printing).
 //!
 //! Invariant: a message is acknowledged only after its command succeeded, or after it was read from standard output. In
-//! every other case it is released, or redelivered after its visibility timeout.
+//! every other case its attempt fails, it is released, or it is redelivered after its visibility timeout.
 
 mod commands;
 mod dispatch;
@@ -30,7 +30,7 @@ pub(crate) struct Consume {
     /// Visibility timeout: if this consumer dies, its messages are redelivered after this time
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = console::ttl)]
     visibility: Duration,
-    /// Delay before retrying a message whose command failed; defaults to the topic's backoff
+    /// Delay before retrying a message whose attempt failed; defaults to the topic's backoff
     #[arg(long, value_name = "DURATION", value_parser = parse_retry_delay)]
     retry_after: Option<Duration>,
     /// Terminate a command and its child processes after this time, and count the attempt as failed

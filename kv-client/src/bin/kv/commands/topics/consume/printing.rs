@@ -6,7 +6,7 @@ use std::{pin::pin, time::Duration};
 use futures_util::StreamExt;
 use kv_client::{
     Outcome,
-    topics::{self, Consumer, Delivery, Group, Topic, Trouble, Verdict},
+    topics::{self, Consumer, Delivery, Group, Nack, Topic, Trouble, Verdict},
 };
 use rustix::fs::FileType;
 use serde_json::json;
@@ -30,8 +30,8 @@ const FILE_BATCH: u64 = 128;
 /// Delay before retrying a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Consumes messages from `topic` and prints them. Returns the number of batches that were printed but not fully
-/// acknowledged, and so may be redelivered.
+/// Consumes messages from `topic` and prints them. Returns the number of failures: messages that could not be printed,
+/// and batches that were printed but not fully acknowledged, and so may be redelivered.
 pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Result<u64, Exit> {
     // The reader of a pipe may drop messages that it has read, as `head` does, so only a file gets batches by default.
     let batch = args.batch.unwrap_or(if is_output_a(FileType::RegularFile) { FILE_BATCH } else { 1 });
@@ -61,19 +61,19 @@ pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Resul
             }
         };
 
-        // Acknowledging an escaped message would delete the only exact copy, so stop before it.
-        if let Some(first_escaped) = deliveries.iter().position(|delivery| output.escapes(&delivery.value)) {
-            let (printable, rest) = deliveries.split_at(first_escaped);
-            printer.settle_once(rest, Verdict::Release).await?;
-            if !printable.is_empty() {
-                printer.print(printable, &mut signals).await?;
-            }
-            return Err(Exit::Failure("a message has several lines, and stays in the queue; pass -o json".to_owned()));
-        }
-
-        let Some(is_done) = printer.print(&deliveries, &mut signals).await? else { return Ok(0) };
         left -= deliveries.len() as u64;
-        failed += u64::from(!is_done);
+
+        // Acknowledging an escaped message would delete the only exact copy, so its attempt fails instead.
+        let (escaped, printable): (Vec<_>, Vec<_>) =
+            deliveries.into_iter().partition(|delivery| output.escapes(&delivery.value));
+        if !escaped.is_empty() {
+            printer.fail(&escaped, "the message has several lines; consume it with -o json or -o raw").await?;
+            failed += escaped.len() as u64;
+        }
+        if !printable.is_empty() {
+            let Some(is_done) = printer.print(&printable, &mut signals).await? else { return Ok(0) };
+            failed += u64::from(!is_done);
+        }
     }
     Ok(failed)
 }
@@ -193,6 +193,15 @@ impl Printer<'_> {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Reports a failed attempt for each of `deliveries`. After a transient failure, their visibility timeout ends the
+    /// attempt instead.
+    async fn fail(&self, deliveries: &[Delivery], reason: &str) -> Result<(), Exit> {
+        deliveries.iter().for_each(|delivery| eprintln!("kv: {}", Trouble::Failed(delivery, reason)));
+        let nack = self.args.retry_after.into_iter().fold(Nack::new(reason), Nack::retry_after);
+        self.group.fail(deliveries.iter().map(Delivery::id), nack).await.map(drop).or_else(tolerate_transient)?;
+        Ok(())
     }
 
     /// Makes a single attempt to acknowledge or release `deliveries` before `kv` exits. A transient failure only causes
