@@ -8,6 +8,7 @@ use futures_util::stream::BoxStream;
 use kv_core::{
     command::{Action, Condition, Transacted, Transaction},
     range::KeyRange,
+    router::{renews_deliveries, renews_key},
     scan::{Found, Page, PageRequest},
     topic::Wait,
     types::{Entry, Key, Token, Ttl},
@@ -75,6 +76,15 @@ impl Operation {
             Self::Transact(_) => "transact",
             Self::WaitDurable(_) => "wait_durable",
             Self::AwaitMessages(_) => "await_messages",
+        }
+    }
+
+    /// Returns whether the operation only keeps a lock, a registration or a claimed message alive.
+    pub(crate) fn is_renewal(&self) -> bool {
+        match self {
+            Self::Write(write) => renews_key(&write.action, &write.condition, write.return_previous),
+            Self::Transact(transaction) => renews_deliveries(transaction),
+            _ => false,
         }
     }
 

@@ -43,6 +43,8 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Cluster {
     pub(crate) routing: Arc<Routing>,
     pub(crate) sessions: Sessions,
+    /// The sessions in which renewals run while other writes have filled the window of the shard's usual session.
+    pub(crate) renewal_sessions: Sessions,
     pub(crate) dialer: Arc<Dialer>,
     /// The seed addresses supplied by the application.
     endpoints: Vec<String>,
@@ -99,6 +101,7 @@ impl Cluster {
         let cluster = Self {
             routing,
             sessions: Sessions::default(),
+            renewal_sessions: Sessions::default(),
             dialer,
             endpoints: settings.endpoints.clone(),
             runtime_state,
@@ -239,6 +242,7 @@ impl Cluster {
             maintenance.abort();
         }
         self.sessions.close();
+        self.renewal_sessions.close();
     }
 }
 

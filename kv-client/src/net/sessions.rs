@@ -2,7 +2,7 @@
 //!
 //! The client has one session per shard, opened on the first write to that shard. kv-core's sequence window tracks
 //! which sequence numbers are in flight. This module shares that window between concurrent calls, and releases a
-//! sequence number when its [`Stamp`] is dropped.
+//! sequence number when its [`Stamp`] is dropped. A renewal that finds the window full uses a second session.
 
 use std::{
     collections::BTreeMap,

@@ -5,6 +5,7 @@ use crate::fake;
 use std::time::Duration;
 
 use fake::{Cluster, WriteFault};
+use futures_util::FutureExt;
 use kv_client::{Client, Durability, ErrorKind, Fate, LogIndex, Outcome, Revision, ShardId, Term, Token};
 use kv_proto::v1::{self, op::Operation};
 
@@ -31,6 +32,28 @@ impl StoppedClock {
         tokio::time::pause();
         tokio::task::spawn_blocking(move || receiver.recv_timeout(STOPPED_MAX));
         Self { _ends_blocking_task: sender }
+    }
+}
+
+#[tokio::test]
+async fn renewals_overtake_writes_that_are_throttled_and_fill_their_session() {
+    let cluster = Cluster::start(1);
+    cluster.raise_level();
+    let client = cluster.client().await;
+    client.put("k", "v").await.unwrap();
+    let overloaded = WriteFault::Refuse(refusal(v1::ErrorKind::Overloaded, v1::Outcome::NotApplied));
+    cluster.store.lock().write_faults = vec![overloaded; 10_000].into();
+
+    // No backoff ends while the clock is stopped, so the rejected puts keep their sequence numbers.
+    let _clock = StoppedClock::new();
+    let began = tokio::time::Instant::now();
+    let mut puts: Vec<_> = (0..2_000).map(|_| client.put("k", "v").into_future()).collect();
+    assert!(puts.iter_mut().all(|put| put.now_or_never().is_none()));
+
+    for sent in 1..=3 {
+        let _unknown_to_the_fake_node = client.renew("k", Duration::from_secs(15)).if_revision(Revision(1)).await;
+        assert_eq!(cluster.store.lock().count(|operation| matches!(operation, Operation::Renew(_))), sent);
+        assert_eq!(began.elapsed(), Duration::ZERO);
     }
 }
 

@@ -15,6 +15,7 @@ use kv_core::{
     error::Error,
     io::{Operation, SnapshotRequest},
     range::KeyRange,
+    router::{renews_deliveries, renews_key},
     topic::TopicAction,
     types::{Key, UserId},
     users::{Credential, Need, User, Users},
@@ -97,7 +98,7 @@ impl<'a> Admission<'a> {
 
         let audit = &self.security.audit;
         let line = || self.audit_line(self.user.as_ref(), operation);
-        self.begin(operation.required_permission(), operation.bytes(), line)?;
+        self.begin(operation.required_permission(), operation.bytes(), is_renewal(operation), line)?;
         let lines = match operation.required_permission() {
             Need::Read(_) | Need::ReadRange(_) if audit.is_enabled_for(Audited::Reads) => vec![audit.begin(line())],
             Need::Write(_) if audit.is_enabled_for(Audited::Writes) => vec![audit.begin(line())],
@@ -144,7 +145,7 @@ impl<'a> Admission<'a> {
     pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<PendingLine>, Error> {
         let audit = &self.security.audit;
         let line = || self.range_line(self.user.as_ref(), what, range);
-        self.begin(Need::ReadRange(range), range.bytes(), line)?;
+        self.begin(Need::ReadRange(range), range.bytes(), false, line)?;
         Ok(audit.is_enabled_for(Audited::Reads).then(|| audit.begin(line())))
     }
 
@@ -160,11 +161,10 @@ impl<'a> Admission<'a> {
     }
 
     /// Charges an operation to the caller's rate limit, then checks the caller's permission.
-    fn begin(&self, need: Need<'_>, bytes: usize, line: impl Fn() -> Line) -> Result<(), Error> {
+    fn begin(&self, need: Need<'_>, bytes: usize, is_renewal: bool, line: impl Fn() -> Line) -> Result<(), Error> {
         if let Some(rate_limiter) = &self.rate_limiter {
-            rate_limiter
-                .take(bytes)
-                .inspect_err(|error| self.security.audit.record_refusal(&line, "limited", error.message()))?;
+            let taken = if is_renewal { rate_limiter.take_renewal(bytes) } else { rate_limiter.take(bytes) };
+            taken.inspect_err(|error| self.security.audit.record_refusal(&line, "limited", error.message()))?;
         }
         self.check_permission(self.user.as_ref(), &self.caller.credential, need, line)
     }
@@ -237,6 +237,18 @@ impl<'a> Admission<'a> {
                 written.map(|one| line(if one.put.is_some() { "transact_put" } else { "transact_delete" }, &one.key)),
             )
             .collect()
+    }
+}
+
+/// Returns whether `operation` only keeps a lock, a registration, a claimed message or a snapshot alive.
+fn is_renewal(operation: &Operation) -> bool {
+    match operation {
+        Operation::Write { write, .. } => renews_key(&write.action, &write.condition, write.return_previous),
+        Operation::Transact(transaction) => renews_deliveries(transaction),
+        Operation::Snapshot(request) => {
+            matches!(**request, SnapshotRequest::Renew(_) | SnapshotRequest::RenewEvictable(..))
+        }
+        _ => false,
     }
 }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use kv_proto::v1;
-use tokio::time::Instant;
+use tokio::{runtime::Handle, time::Instant};
 
-use super::{Execution, Failure, PlannedAttempt};
+use super::{Execution, Failure, PlannedAttempt, retries::Call, trace::Trace};
 use crate::{
     model::{
         error::{ErrorKind, Outcome, Result},
@@ -65,7 +65,9 @@ impl Cluster {
         let newest = StreamOrdinal::newest();
         let get =
             Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable, read: KeyRead::Entry };
-        match self.run(get, &[], deadline).await? {
+        let mut call = Call::new(self, get, deadline, self.routing.time(deadline), Trace::start());
+        call.execution.attempt.set_urgent();
+        match call.spawn(&Handle::current(), Vec::new()).await? {
             Answer::Read(read) => claim.check(&read, newest),
             other => return Err(unexpected_answer(&other)),
         }

@@ -33,7 +33,7 @@ use crate::{
         claim::Claim,
         cluster::Cluster,
         convert,
-        sessions::{LastError, Opening, Stamp, Window},
+        sessions::{LastError, Opening, ShardSession, Stamp, Window},
         spawned_future::SpawnedFuture,
     },
 };
@@ -61,7 +61,10 @@ impl Call {
         trace: Option<Box<Trace>>,
     ) -> Self {
         let (kind, destination) = route(&operation);
-        let attempt = Attempt::new(kind, destination, end);
+        let mut attempt = Attempt::new(kind, destination, end);
+        if operation.is_renewal() {
+            attempt.set_urgent();
+        }
         Self { execution: Execution::with_attempt(cluster, kind, attempt, deadline, trace), operation, stamped: None }
     }
 
@@ -172,7 +175,9 @@ impl Call {
 
     fn discard_session(&self) {
         if let Some((shard, stamp)) = &self.stamped {
-            self.execution.cluster.sessions.of(*shard).expired(stamp.session());
+            let cluster = &self.execution.cluster;
+            cluster.sessions.of(*shard).expired(stamp.session());
+            cluster.renewal_sessions.of(*shard).expired(stamp.session());
         }
     }
 }
@@ -181,12 +186,12 @@ impl Cluster {
     /// Takes the next stamp (write sequence number) from the client's session on `shard`. Opens a session if there is
     /// none, and waits if too many writes are in flight.
     async fn take_stamp(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Stamp> {
-        let window = match self.sessions.of(shard).current(self.routing.restores()) {
-            Some(window) => window,
-            None => self.session(shard, execution).await?,
-        };
+        let mut window = self.session(shard, self.sessions.of(shard), execution).await?;
         if let Some(stamp) = window.take() {
             return Ok(stamp);
+        }
+        if execution.attempt.is_urgent() {
+            window = self.session(shard, self.renewal_sessions.of(shard), execution).await?;
         }
         timeout_at(execution.deadline, window.take_when_available()).await.map_err(|_| {
             let message = format!("{WINDOW_MAX} writes to shard {shard} are in flight and the oldest has not finished");
@@ -194,25 +199,29 @@ impl Cluster {
         })
     }
 
-    /// Returns the client's session on `shard`, opening one if necessary. All concurrent writers share the session.
+    /// Returns the window of `session` on `shard`, opening the session if necessary. All concurrent writers share it.
     ///
     /// If the caller's deadline expires, the session continues to be opened in the background. Aborting could leave an
     /// unused session on the shard, where it might evict another client's session. The next write would also have to
     /// open a session all over again.
-    async fn session(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Arc<Window>> {
-        let session = self.sessions.of(shard);
+    async fn session(
+        self: &Arc<Self>,
+        shard: ShardId,
+        session: Arc<ShardSession>,
+        execution: &Execution,
+    ) -> Result<Arc<Window>> {
         loop {
             if let Some(window) = session.current(self.routing.restores()) {
                 return Ok(window);
             }
 
             let opening = session.opening(|| {
-                let cluster = Arc::clone(self);
+                let (cluster, session) = (Arc::clone(self), Arc::clone(&session));
                 // Other callers may wait for this same session, so the first caller's short deadline must not cut the
                 // attempt short.
                 let deadline = execution.deadline.max(Instant::now() + RESPONSE_TIMEOUT_MIN);
                 let open = |last_error| {
-                    async move { cluster.open_session(shard, deadline, &last_error).await }
+                    async move { cluster.open_session(shard, &session, deadline, &last_error).await }
                         .instrument(span(|| "open_session"))
                 };
                 Opening::begin(deadline, open)
@@ -253,10 +262,12 @@ impl Cluster {
     async fn open_session(
         self: &Arc<Self>,
         shard: ShardId,
+        session: &ShardSession,
         deadline: Instant,
         last_error: &LastError,
     ) -> Result<Arc<Window>> {
         let mut execution = Execution::new(self, OperationKind::SessionWrite, Destination::Shard(shard), deadline);
+        execution.attempt.set_urgent();
         loop {
             // `next` never requests a new session here, because opening a session doesn't itself run in a session.
             last_error.set(execution.unreachable.as_ref().or(execution.leaderless.as_ref()).cloned());
@@ -264,9 +275,9 @@ impl Cluster {
             let open = v1::op::Operation::OpenSession(v1::OpenSessionRequest::default());
             let Some(result) = execution.send(&sending, open).await else { continue };
             match convert::session(result) {
-                Ok(session) => {
+                Ok(id) => {
                     execution.record_success();
-                    return Ok(self.sessions.of(shard).opened(session, self.routing.restores()));
+                    return Ok(session.opened(id, self.routing.restores()));
                 }
                 Err(error) => execution.record_rejection(error),
             }

@@ -20,6 +20,7 @@ use crate::model::{
 mod attempt;
 mod relay;
 mod remedy;
+mod renewal;
 mod resends;
 mod restore;
 mod routes;
@@ -33,6 +34,7 @@ pub use attempt::{
 };
 pub use relay::{Relay, Retry};
 pub use remedy::Remedy;
+pub use renewal::{renews_deliveries, renews_key};
 pub use restore::MISMATCH_MICROS_MIN;
 pub use window::{WINDOW_MAX, Window};
 

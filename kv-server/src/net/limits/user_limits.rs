@@ -3,6 +3,9 @@
 //! The size of a response is not known when its request is admitted. Response bytes are therefore charged afterwards,
 //! which can make the user's balance negative, and later operations must wait until it has recovered. A request that is
 //! larger than one second's byte allowance waits for a full bucket, and the remainder becomes debt.
+//!
+//! Renewals must not wait behind the user's other operations, or for its debt. They are admitted by buckets of their
+//! own, with the same rates. But they also fill the ordinary buckets, so the user's total stays within its limits.
 
 use std::{
     collections::BTreeMap,
@@ -30,11 +33,23 @@ fn at_limit(limit: &str, wait: Duration) -> Error {
     Error::overloaded(message, wait.min(WAIT_MAX).as_millis() as u64).because(Cause::UserLimit)
 }
 
+fn take_from(operation_rate: Option<&RateBucket>, byte_rate: Option<&RateBucket>, bytes: usize) -> Result<(), Error> {
+    if let Some(rate) = operation_rate {
+        rate.take(1).map_err(|wait| at_limit("operations per second", wait))?;
+    }
+    if let Some(rate) = byte_rate {
+        rate.take(bytes).map_err(|wait| at_limit("bytes per second", wait))?;
+    }
+    Ok(())
+}
+
 /// Enforces one user's limits on operations per second, bytes per second and connections.
 pub(crate) struct UserRateLimiter {
     pub(crate) limits: Limits,
     operations: Option<RateBucket>,
     bytes: Option<RateBucket>,
+    renewal_operations: Option<RateBucket>,
+    renewal_bytes: Option<RateBucket>,
     /// The user's open connections, keyed by their memory address. The weak pointers prevent an address from being
     /// reused.
     connections: Mutex<BTreeMap<usize, Weak<ConnectionState>>>,
@@ -42,20 +57,28 @@ pub(crate) struct UserRateLimiter {
 
 impl UserRateLimiter {
     pub(crate) fn new(limits: Limits) -> Self {
-        let [operations, bytes] =
-            [limits.operations, limits.bytes].map(|limit| (limit > 0).then(|| RateBucket::new(limit as usize, BURST)));
-        Self { limits, operations, bytes, connections: Mutex::default() }
+        let bucket = |limit: u32| (limit > 0).then(|| RateBucket::new(limit as usize, BURST));
+        Self {
+            limits,
+            operations: bucket(limits.operations),
+            bytes: bucket(limits.bytes),
+            renewal_operations: bucket(limits.operations),
+            renewal_bytes: bucket(limits.bytes),
+            connections: Mutex::default(),
+        }
     }
 
     /// Charges one operation with `bytes` request bytes to the user. Fails with an overload error if the user is at a
     /// rate limit.
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
-        if let Some(rate) = &self.operations {
-            rate.take(1).map_err(|wait| at_limit("operations per second", wait))?;
-        }
-        if let Some(rate) = &self.bytes {
-            rate.take(bytes).map_err(|wait| at_limit("bytes per second", wait))?;
-        }
+        take_from(self.operations.as_ref(), self.bytes.as_ref(), bytes)
+    }
+
+    /// Charges a renewal with `bytes` request bytes to the user. Fails only if renewals alone reach a rate limit.
+    pub(crate) fn take_renewal(&self, bytes: usize) -> Result<(), Error> {
+        take_from(self.renewal_operations.as_ref(), self.renewal_bytes.as_ref(), bytes)?;
+        self.operations.iter().for_each(|rate| rate.spend(1));
+        self.charge_bytes(bytes);
         Ok(())
     }
 
@@ -130,6 +153,22 @@ mod tests {
         limiter.take(0).unwrap();
         limiter.charge_snapshot_open(7);
         assert_eq!((0..10).filter(|_| limiter.take(0).is_ok()).count(), 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewals_go_first_but_do_not_raise_the_total_rate() {
+        for limits in [Limits { operations: 10, ..Limits::default() }, Limits { bytes: 100, ..Limits::default() }] {
+            for (renewals_per_second, expected) in [(3, (300, 703)), (50, (1_000, 10))] {
+                let limiter = UserRateLimiter::new(limits);
+                let (mut renewals, mut others) = (0, 0);
+                for _ in 0..100 {
+                    others += (0..50).filter(|_| limiter.take(10).is_ok()).count();
+                    renewals += (0..renewals_per_second).filter(|_| limiter.take_renewal(10).is_ok()).count();
+                    advance(BURST).await;
+                }
+                assert_eq!((renewals, others), expected);
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,8 +1,12 @@
 //! Tests the audit log and per-user limits.
 
-use std::fs;
+use std::{fs, time::Duration};
 
-use kv_client::admin::{Limits, Rights};
+use kv_client::{
+    ErrorKind, Transaction,
+    admin::{Limits, Rights},
+    topics::TopicOptions,
+};
 use kv_proto::v1::{self, cluster_client::ClusterClient};
 use kv_server::{
     AuditLog, Audited,
@@ -11,7 +15,7 @@ use kv_server::{
 use serde_json::Value;
 use tonic::Code;
 
-use crate::tls::support::{Caller, admin, client};
+use crate::tls::support::{Caller, TIMEOUT, admin, client};
 
 #[tokio::test]
 async fn the_audit_names_callers_and_keys_and_no_secret() {
@@ -92,4 +96,31 @@ async fn a_user_past_its_limit_is_throttled_and_others_are_not() {
     first.get(get()).await.unwrap();
     drop(first);
     until(async || app.kv(&cluster, 1).await.get(get()).await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn a_user_past_its_limit_can_renew_what_it_holds_and_nothing_else() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
+    let token = admin(&cluster).add_user("app", Rights::default().write_all()).await.unwrap().token;
+    let app = client(&cluster, token.reveal());
+    app.put("large", vec![0; 1_000_000]).await.unwrap();
+    let lock = app.lock("lock").ttl(HOUR).await.unwrap();
+    let topic = app.topic("t");
+    until(async || topic.create(TopicOptions::queue()).await).await;
+    topic.publish("job").await.unwrap();
+    let job = topic.consume("g").visibility(HOUR).claim(TIMEOUT).await.unwrap().remove(0);
+
+    // Paying for this value takes the user a quarter of an hour.
+    admin(&cluster).limit_user("app", Limits { bytes: Some(1_000), ..Limits::default() }).await.unwrap();
+    app.get("large").await.unwrap();
+
+    app.renew("lock", HOUR).if_revision(lock.token()).deadline(Duration::from_secs(20)).await.unwrap();
+    job.extend(HOUR).await.unwrap();
+
+    // The node asks for a longer backoff than this deadline allows, so the client returns the first rejection.
+    let deadline = Duration::from_millis(900);
+    let is_limited = |error: kv_client::Error| error.kind() == ErrorKind::Overloaded;
+    until(async || is_limited(app.renew("large", HOUR).deadline(deadline).await.unwrap_err())).await;
+    until(async || is_limited(app.transact(Transaction::new().ack(&job)).deadline(deadline).await.unwrap_err())).await;
 }

@@ -129,6 +129,7 @@ pub struct Attempt {
     resends: Resends,
     destination: Destination,
     deadline: Time,
+    is_urgent: bool,
     sent: Option<SentRequest>,
     /// The nodes to skip for the rest of this round of attempts. Each attempt adds at most one entry.
     tried: Vec<NodeId>,
@@ -166,6 +167,7 @@ impl Attempt {
             resends: Resends::new(kind),
             destination,
             deadline,
+            is_urgent: false,
             sent: None,
             tried: Vec::new(),
             sends_in_round: 0,
@@ -174,6 +176,18 @@ impl Attempt {
             unresponsive: None,
             last_error: None,
         }
+    }
+
+    /// Exempts the operation from the client's throttling, because it is a [renewal](super::renews_key), or renewals
+    /// wait for it. It still backs off if a node rejects it.
+    pub fn set_urgent(&mut self) {
+        self.is_urgent = true;
+    }
+
+    /// Returns whether [`Self::set_urgent`] was called.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        self.is_urgent
     }
 
     /// Decides the operation's next step, given the result of the previous one. `random` must be 64 random bits, which
@@ -453,7 +467,7 @@ impl Attempt {
         now: Time,
         random: u64,
     ) -> Decision {
-        if router.should_throttle(node, now, random) {
+        if !self.is_urgent && router.should_throttle(node, now, random) {
             let what = format!("node {node} is overloaded, so requests to it are throttled for a while");
             self.last_error = Some(Error::overloaded(what, NO_WAIT_MS));
             return self.back_off(THROTTLED_BACKOFF_MICROS, now, random);

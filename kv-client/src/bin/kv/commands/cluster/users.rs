@@ -69,7 +69,8 @@ pub(crate) enum UserCommand {
         ///
         /// A watch or scan counts as one operation, but a scan by `kv` or a client library counts once for every page
         /// from each shard. Opening a snapshot counts once per shard. It succeeds even if that exceeds the limit, and
-        /// the user's next operations are then rejected until the average rate is within the limit.
+        /// the user's next operations are then rejected until the average rate is within the limit. Renewals of locks,
+        /// registrations, claimed messages and snapshots count too, but go before the user's other operations.
         #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_common::text::number::<u32>)]
         operations: Option<u32>,
         /// Maximum bytes of keys and values per second, such as 10MiB
