@@ -11,7 +11,7 @@ use std::{
     collections::VecDeque,
     sync::{
         Mutex,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -20,7 +20,7 @@ use kv_core::{
     bootstrap::Admittance,
     error::{Error, ErrorKind},
     inbox,
-    io::{Answer, Input, Request},
+    io::{Answer, Input, Operation, Request},
     types::{ClusterId, NodeId, Time},
 };
 use tokio::sync::{Notify, oneshot};
@@ -89,6 +89,7 @@ pub(crate) struct Inbox {
     /// Wakes blocked peer connections when the queue has capacity for peer messages again.
     capacity_freed: Notify,
     is_stopping: AtomicBool,
+    activity: AtomicU64,
 }
 
 impl Inbox {
@@ -114,6 +115,10 @@ impl Inbox {
         if asked.as_ref().is_empty() {
             return Ok(());
         }
+        let is_poll =
+            |request: &Request| matches!(request.operation, Operation::Changes(_) | Operation::AwaitMessages(_));
+        self.record_activity(asked.as_ref().iter().filter(|(_, request)| !is_poll(request)).count());
+
         let mut queue = lock(&self.queue);
         if !queue.has_capacity_for_requests(asked.as_ref().len()) {
             return Err(asked);
@@ -127,6 +132,17 @@ impl Inbox {
         drop(queue);
         self.event_added.notify_one();
         Ok(())
+    }
+
+    /// Returns how many requests the node has received, which shows whether it is busy. Long polls don't count, because
+    /// idle clients send them too. WAL records do, because they are all that a follower sees of its leader's requests.
+    pub(crate) fn activity(&self) -> u64 {
+        self.activity.load(Ordering::Relaxed)
+    }
+
+    /// Adds `count` requests or WAL records to the node's [activity](Self::activity).
+    pub(crate) fn record_activity(&self, count: usize) {
+        self.activity.fetch_add(count as u64, Ordering::Relaxed);
     }
 
     /// Enqueues a request and waits for its result. Dropping the future does not cancel the request.
@@ -258,11 +274,12 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kv_core::io::Operation;
     use kv_core::{
         inbox::Limits,
         message::PeerMessage,
-        types::{MapVersion, RequestId, ShardId, UserId},
+        shard_map::Arc,
+        types::{MapVersion, Position, RequestId, ShardId, UserId},
+        watch::ChangesRequest,
     };
 
     fn request() -> (ReplyTo, Request) {
@@ -289,6 +306,18 @@ mod tests {
         assert!(taken.len() >= turn_inputs_max);
         assert!(matches!(taken[0], Event::Input(Input::Tick)), "load does not keep a tick waiting");
         assert!(inbox.push_requests(vec![request()]).is_ok(), "a turn makes room");
+    }
+
+    #[test]
+    fn long_polls_do_not_make_a_node_busy() {
+        let inbox = Inbox::default();
+        let (range, after, generation, unlisted, keys_only) = Default::default();
+        let arc = Arc { first: Position(0), last: Position(0) };
+        let mut poll = request();
+        poll.1.operation =
+            Operation::Changes(Box::new(ChangesRequest { range, arc, after, generation, unlisted, keys_only }));
+        assert!(inbox.push_requests([request(), poll, request()]).is_ok());
+        assert_eq!(inbox.activity(), 2);
     }
 
     #[tokio::test]

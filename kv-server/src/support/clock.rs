@@ -27,11 +27,6 @@ pub(crate) fn seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// Returns the total CPU time used by all threads of the process except the current one.
-pub(crate) fn cpu_of_other_threads() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default().saturating_sub(cpu())
-}
-
 /// Returns the CPU time used by the current thread.
 pub(crate) fn cpu() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()

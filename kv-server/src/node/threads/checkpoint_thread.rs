@@ -24,10 +24,7 @@ use crate::{
         identity::NodeIdentity,
         inbox::{Event, Inbox},
     },
-    support::{
-        clock,
-        stop::{StopSignal, Trouble},
-    },
+    support::stop::{StopSignal, Trouble},
     telemetry::metrics::Metrics,
 };
 
@@ -133,7 +130,7 @@ fn run(
         }
 
         let events = worker.step().events;
-        throttle.count_step(priority, began, Instant::now(), clock::cpu_of_other_threads);
+        throttle.count_step(priority, began, Instant::now(), inbox.activity());
         measure(worker, &events);
 
         for event in events {

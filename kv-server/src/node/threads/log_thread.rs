@@ -100,6 +100,7 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
         let took = slow.measure("sync of the log", began);
         report.sync_micros = took.as_micros() as u64;
         shared.metrics.record_log_sync(took, batch.records.len(), report.bytes);
+        shared.inbox.record_activity(batch.records.len());
         // The node holds back messages that depend on this batch until it receives this event.
         shared.inbox.push(Event::Input(Input::Synced(report)));
 
