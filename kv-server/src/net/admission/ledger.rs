@@ -42,9 +42,6 @@ pub(crate) enum Resource {
     Writes,
     Snapshots,
     TopicReaders,
-    /// Watches, and the shards that they follow.
-    Watches,
-    WatchedShards,
     HttpRequests,
     LongPolls,
     Discards,

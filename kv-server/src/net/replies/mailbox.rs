@@ -7,8 +7,9 @@
 //! of its connection. Any additional response is dropped, and its poll is resent once the reader has caught up to it. A
 //! response that is not admitted is dropped too, and its poll is resent once memory has been reserved for it.
 //!
-//! Invariant: a watch holds its slots until its last poll has finished. The watch limits therefore also bound
-//! the polls of watches that are opened and closed in quick succession.
+//! A poll can't be cancelled, so it outlives its watch by a few seconds. The limits on open watches ignore such polls,
+//! so that a client can replace all its watches at once. Limits that are twice as high count a watch until its last
+//! poll has finished, and so bound the polls of watches that are opened and closed in quick succession.
 
 use std::{
     collections::VecDeque,
@@ -27,14 +28,17 @@ use kv_core::{
     range::KeyRange,
     settings::shrunk_bytes,
     shard_map,
-    types::{Generation, NodeId, RequestId, Revision, ShardId, Time},
+    types::{Generation, NodeId, RequestId, Revision, ShardId, Time, UserId},
     watch::{Changes, ChangesRequest, Event, WatchCall},
 };
 use prometheus::{Gauge, IntCounter};
 
 use crate::{
     convert::unexpected_answer,
-    net::admission::{ConnectionState, Demand, Permit, Resource},
+    net::{
+        admission::{ConnectionState, Demand, Permit, Resource},
+        limits::quota::{Quota, QuotaPermit},
+    },
     support::locks::lock,
     telemetry::metrics::Metrics,
 };
@@ -44,6 +48,8 @@ const WATCHES_MAX: usize = 20_000;
 /// Maximum total number of shards followed by a node's watches, summed over all watches. A watch that would exceed this
 /// is rejected as overloaded.
 const FOLLOWED_MAX: usize = 240_000;
+/// Users with few watches may exceed the two limits by `1 / RESERVE_DIVISOR` in total. See [`Quota`].
+const RESERVE_DIVISOR: usize = 4;
 /// Maximum total size of the watch responses buffered for one client stream, in bytes. Above this, responses that
 /// contain events are dropped, and requested again once the client has caught up.
 const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -53,8 +59,10 @@ const BACKLOG_DIVISOR: usize = 8;
 
 /// The node-wide limits and metrics for watches.
 pub(crate) struct WatchLimits {
-    watches_max: usize,
-    followed_max: usize,
+    /// The limits on open watches, and on the shards that they follow.
+    open_quotas: [Arc<Quota>; 2],
+    /// The limits on watches that are open or still have polls in flight, and on the shards that they follow.
+    polling_quotas: [Arc<Quota>; 2],
     open: Gauge,
     pub(crate) histories_lost: IntCounter,
 }
@@ -66,43 +74,56 @@ impl WatchLimits {
         let help = "Limit on open watches. Above it, new ones are rejected.";
         metrics.custom_gauge("kv_watches_max", help).set(watches_max as f64);
         let lost = "Times that a watch was notified that no replica has its history any more.";
+        let limits = [watches_max, shrunk_bytes(FOLLOWED_MAX, scale_permille)];
         Self {
-            watches_max,
-            followed_max: shrunk_bytes(FOLLOWED_MAX, scale_permille),
+            open_quotas: limits.map(|max| Quota::new(max, max / RESERVE_DIVISOR)),
+            polling_quotas: limits.map(|max| Quota::new(2 * max, max / RESERVE_DIVISOR)),
             open: metrics.custom_gauge("kv_watches", "Open watches."),
             histories_lost: metrics.custom_counter("kv_watch_histories_lost_total", lost),
         }
     }
 
-    /// Admits a watch of `range` that follows `shards` shards, and returns its mailbox. The watch must
+    /// Admits `user`'s watch of `range` that follows `shards` shards, and returns its mailbox. The watch must
     /// [close](Mailbox::close) it when it is done. Fails with an overload error if a limit would be exceeded.
     pub(crate) fn admit(
         &self,
+        user: UserId,
         range: KeyRange,
         keys_only: bool,
         backlog: Arc<Backlog>,
         shards: usize,
     ) -> Result<Arc<Mailbox>, Error> {
-        let (connection, Self { watches_max, followed_max, .. }) = (&backlog.connection, self);
-        // Charge before checking, so that watches that open concurrently can't exceed a limit together.
-        let slots = [connection.charge(Resource::Watches, 1), connection.charge(Resource::WatchedShards, shards)];
-        let refusal = if connection.port.held(Resource::Watches) > *watches_max {
-            format!(
-                "the node is at its limit of {watches_max} watches; use another node, or combine several watches \
-                 into one"
-            )
-        } else if connection.port.held(Resource::WatchedShards) > *followed_max {
-            format!(
-                "the node's watches may cover {followed_max} shards in total, and this one needs {shards} more; use \
-                 another node, or watch keys within one hash tag"
-            )
-        } else {
-            self.open.inc();
-            let (open, items) = (self.open.clone(), Mutex::new(Some(VecDeque::new())));
-            let (reader, held_back) = Default::default();
-            return Ok(Arc::new(Mailbox { range, keys_only, backlog, _slots: slots, open, items, reader, held_back }));
-        };
-        Err(Error::overloaded(refusal, 1_000))
+        let ([watches, followed], [polling_watches, polling_followed]) = (&self.open_quotas, &self.polling_quotas);
+        let refusal = |message: String| Error::overloaded(message, 1_000);
+        let watch = watches.take(user, 1).ok_or_else(|| {
+            refusal(format!(
+                "the node is at its limit of {} watches; use another node, or combine several watches into one",
+                watches.max
+            ))
+        })?;
+        let followed = followed.take(user, shards).ok_or_else(|| {
+            refusal(format!(
+                "the node's watches may cover {} shards in total, and this one needs {shards} more; use another node, \
+                 or watch keys within one hash tag",
+                followed.max
+            ))
+        })?;
+        let polling = polling_watches.take(user, 1).zip(polling_followed.take(user, shards)).ok_or_else(|| {
+            refusal("too many watches were closed in the last few seconds; retry, and keep watches open".to_owned())
+        })?;
+
+        self.open.inc();
+        Ok(Arc::new(Mailbox {
+            range,
+            keys_only,
+            backlog,
+            open_permits: Mutex::new(Some([watch, followed])),
+            _polling_permits: polling.into(),
+            open: self.open.clone(),
+            items: Mutex::new(Some(VecDeque::new())),
+            reader: AtomicWaker::new(),
+            held_back: Mutex::default(),
+        }))
     }
 }
 
@@ -164,7 +185,9 @@ pub(crate) struct Mailbox {
     pub(crate) range: KeyRange,
     keys_only: bool,
     backlog: Arc<Backlog>,
-    _slots: [Permit; 2],
+    /// The watch's share of the limits on open watches, until it is closed.
+    open_permits: Mutex<Option<[QuotaPermit; 2]>>,
+    _polling_permits: [QuotaPermit; 2],
     /// The gauge of the node's open watches.
     open: Gauge,
     /// The queued items, or `None` once the watch is closed.
@@ -213,6 +236,7 @@ impl Mailbox {
     /// Closes the watch's response queue, discarding all queued responses and any that arrive later.
     pub(crate) fn close(&self) {
         self.open.dec();
+        *lock(&self.open_permits) = None;
         *lock(&self.items) = None;
         self.reader.take();
     }
@@ -367,7 +391,9 @@ mod tests {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
-        let open = |connection| watches.admit(KeyRange::default(), false, Backlog::new(connection), 1).unwrap();
+        let open = |connection| {
+            watches.admit(UserId::NOBODY, KeyRange::default(), false, Backlog::new(connection), 1).unwrap()
+        };
         let mailboxes: Vec<_> = connections.iter().map(open).collect();
         mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(large_change())))));
         assert!(memory.bytes() <= 4 * MIB);
@@ -386,7 +412,7 @@ mod tests {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connection = ConnectionState::open(&memory, None);
-        let open = |_| watches.admit(KeyRange::default(), false, Backlog::new(&connection), 1).unwrap();
+        let open = |_| watches.admit(UserId::NOBODY, KeyRange::default(), false, Backlog::new(&connection), 1).unwrap();
         let mailboxes: Vec<_> = (0..500).map(open).collect();
 
         for mailbox in &mailboxes {
@@ -401,8 +427,7 @@ mod tests {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         let backlog = Backlog::new(&ConnectionState::open(&memory, None));
         let watches = WatchLimits::new(1_000, &Metrics::new());
-        let mailbox = watches.admit(KeyRange::default(), false, backlog, 12).unwrap();
-        let taken = || (memory.held(Resource::Watches), memory.held(Resource::WatchedShards));
+        let mailbox = watches.admit(UserId::NOBODY, KeyRange::default(), false, backlog, 12).unwrap();
         let changes = large_change();
         for _ in 0..12 {
             poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
@@ -415,9 +440,46 @@ mod tests {
         let late = poll(&mailbox);
         mailbox.close();
         drop(mailbox);
-        assert_eq!((memory.bytes(), taken()), (0, (1, 12)), "a poll is still under way");
+        assert_eq!(memory.bytes(), 0);
         late.answer(Ok(Answer::Changes(Some(changes))));
-        assert_eq!((memory.bytes(), taken()), (0, (0, 0)));
+        assert_eq!(memory.bytes(), 0);
+    }
+
+    /// Opens watches of `shards` shards for `user` until one is rejected.
+    fn open_all(watches: &WatchLimits, user: u64, shards: usize) -> Vec<Arc<Mailbox>> {
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
+        let backlog = Backlog::new(&ConnectionState::open(&memory, None));
+        let open = || watches.admit(UserId(user), KeyRange::default(), false, Arc::clone(&backlog), shards).ok();
+        std::iter::from_fn(open).collect()
+    }
+
+    /// Closes the watches, and returns a poll in flight for each.
+    fn close_all(mailboxes: Vec<Arc<Mailbox>>) -> Vec<Poll> {
+        mailboxes.iter().inspect(|mailbox| mailbox.close()).map(|mailbox| *poll(mailbox)).collect()
+    }
+
+    #[test]
+    fn a_user_who_takes_all_watches_leaves_some_for_other_users() {
+        for (shards, expected) in [(1, [200, 25, 12, 0]), (24, [100, 12, 6, 0])] {
+            let watches = WatchLimits::new(10, &Metrics::new());
+            let opened = [1, 2, 3, 1].map(|user| open_all(&watches, user, shards));
+            assert_eq!(opened.map(|mailboxes| mailboxes.len()), expected);
+        }
+    }
+
+    #[test]
+    fn closed_watches_can_be_replaced_immediately_but_their_polls_are_bounded() {
+        for (shards, limit) in [(1, 200), (24, 100)] {
+            let watches = WatchLimits::new(10, &Metrics::new());
+            let first = close_all(open_all(&watches, 1, shards));
+            let second = close_all(open_all(&watches, 1, shards));
+            assert_eq!([first.len(), second.len()], [limit; 2]);
+            assert_eq!(open_all(&watches, 1, shards).len(), 0);
+            assert_eq!(open_all(&watches, 2, shards).len(), limit / 8, "another user is not locked out");
+
+            drop(first);
+            assert_eq!(open_all(&watches, 1, shards).len(), limit);
+        }
     }
 
     #[test]
@@ -425,7 +487,7 @@ mod tests {
         let watches = WatchLimits::new(1, &Metrics::new());
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         let backlog = || Backlog::new(&ConnectionState::open(&memory, None));
-        let admit = |shards| watches.admit(KeyRange::default(), false, backlog(), shards);
+        let admit = |shards| watches.admit(UserId::NOBODY, KeyRange::default(), false, backlog(), shards);
         let wide = admit(230).unwrap();
         assert!(admit(11).err().unwrap().message().contains("240 shards"));
         drop(wide);

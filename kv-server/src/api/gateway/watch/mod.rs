@@ -111,8 +111,10 @@ impl WatchDriver {
         let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
         let arcs = range.arcs(map.map());
         let followed = arcs.len().max(in_token).max(token_bytes / TOKEN_BYTES_PER_SHARD);
-        let begun = Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map)
-            .and_then(|watcher| Ok((watcher, shared.clients.watches.admit(range, keys_only, backlog, followed)?)));
+        let begun =
+            Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map).and_then(|watcher| {
+                Ok((watcher, shared.clients.watches.admit(reader.user, range, keys_only, backlog, followed)?))
+            });
         // A watch may stay open for days, so complete its audit line now.
         if let Some(line) = line {
             line.end(begun.as_ref().err());

@@ -130,7 +130,7 @@ mod tests {
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connection =
             ConnectionState::open(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered()), None);
-        let open = |_| watches.admit(KeyRange::default(), false, Backlog::new(&connection), 1).unwrap();
+        let open = |_| watches.admit(UserId::NOBODY, KeyRange::default(), false, Backlog::new(&connection), 1).unwrap();
         (0..count).map(open).collect()
     }
 

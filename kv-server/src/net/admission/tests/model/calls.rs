@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join;
-use kv_core::{error::Error, io::Answer, range::KeyRange, scan::PAGE_ENTRIES_MAX};
+use kv_core::{error::Error, io::Answer, range::KeyRange, scan::PAGE_ENTRIES_MAX, types::UserId};
 use kv_proto::limits::DEADLINE_MAX;
 use tokio::time::{Instant, sleep};
 
@@ -109,7 +109,7 @@ impl Node {
     }
 
     async fn await_event(&self, connection: &Arc<ConnectionState>, bytes: usize) -> Result<MailboxItem, Error> {
-        let mailbox = self.watches.admit(KeyRange::default(), false, Backlog::new(connection), 1)?;
+        let mailbox = self.watches.admit(UserId::NOBODY, KeyRange::default(), false, Backlog::new(connection), 1)?;
         let mut poll = watch_data::poll(&mailbox);
         loop {
             read_from_shard(bytes).await?;
