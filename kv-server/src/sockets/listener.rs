@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use crate::{
-    net::accept::listener::{bind, listen},
+    net::accept::listener::{bind, limit_kernel_buffer, listen},
     support::{
         log_rate_limit::LogRateLimit,
         stop::{Failure, Trouble},
@@ -48,6 +48,7 @@ impl Listener {
                 Ok((stream, address)) => {
                     // This only fails on a broken connection, which the first read will detect.
                     let _set = stream.set_nodelay(true);
+                    limit_kernel_buffer(&stream);
                     return (stream, address);
                 }
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}

@@ -277,7 +277,7 @@ fn bytes_to_wait_for(
 ) -> Option<usize> {
     match result {
         Ok(answer) => Some(read_bytes(answer))
-            .filter(|bytes| *bytes > reserved_bytes && !connection.has_capacity(Demand::Value(*bytes))),
+            .filter(|bytes| *bytes > reserved_bytes && !connection.admit_unreserved(Demand::Value(*bytes))),
         // The replica has too many values in flight and doesn't report this value's size, so assume the maximum.
         Err(error) if error.kind() == ErrorKind::Overloaded && error.retry_after_ms() == Some(RETRY_IMMEDIATELY_MS) => {
             Some(VALUE_BYTES_MAX)

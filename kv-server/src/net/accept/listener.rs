@@ -55,6 +55,10 @@ const BACKLOG_MAX: usize = 1_024;
 /// Delay before retrying after an `accept` error, which most likely means that the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// Maximum number of bytes that a client's socket buffers in the kernel without having sent them.
+#[cfg(target_os = "linux")]
+const KERNEL_UNSENT_BYTES_MAX: u32 = 64 * 1024;
+
 /// A TCP listener that limits the number of concurrent connections on its port.
 pub(crate) struct PortListener {
     listener: TcpListener,
@@ -146,6 +150,9 @@ impl PortListener {
             tracing::debug!(%error, %from, "can't set TCP_NODELAY on a connection");
             return None;
         }
+        if self.port != Port::Peers {
+            limit_kernel_buffer(&stream);
+        }
         let state = ConnectionState::open(&self.memory, Some(from));
         state.set_permit(Some(permit));
         self.evictor.connections.add(&state);
@@ -216,6 +223,18 @@ pub(crate) fn listen(bound: StdListener, backlog: u32) -> io::Result<TcpListener
     TcpSocket::from_std_stream(OwnedFd::from(bound).into()).listen(backlog)
 }
 
+/// Makes `stream` writable whenever its client has read a little (`TCP_NOTSENT_LOWAT`).
+///
+/// Linux otherwise waits until a third of the send buffer is free, which can be over a megabyte. A slow reader would
+/// look stalled for all that time. Bytes in flight are not limited, so a distant client keeps its throughput.
+pub(crate) fn limit_kernel_buffer(stream: &TcpStream) {
+    // A connection also works without the option.
+    #[cfg(target_os = "linux")]
+    let _set = socket2::SockRef::from(stream).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX);
+    #[cfg(not(target_os = "linux"))]
+    let _unsupported = stream;
+}
+
 impl axum::serve::Listener for PortListener {
     type Io = Connection;
     type Addr = SocketAddr;
@@ -271,6 +290,33 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn the_kernel_hides_little_of_what_a_client_has_not_read() {
+        use futures_util::FutureExt;
+        use tokio::io::AsyncWriteExt;
+
+        for port in [Port::Clients, Port::Http] {
+            let bound = bind("clients", "127.0.0.1:0", false).unwrap();
+            let client = TcpSocket::new_v4().unwrap();
+            client.set_recv_buffer_size(64 * 1024).unwrap();
+            let _client = client.connect(bound.local_addr().unwrap()).await.unwrap();
+            let metrics = Metrics::new();
+            let memory = PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed());
+            let limits =
+                PortLimits { connections_max: 1, first_call_timeout: Duration::from_secs(60), idle_timeout: None };
+            let mut listener = PortListener::open(port, bound, limits, &memory, None, &metrics).unwrap();
+            let (mut connection, _) = listener.accept_next().await;
+
+            let chunk = vec![0; 64 * 1024];
+            let mut accepted = connection.write(&chunk).await.unwrap();
+            while let Some(written) = connection.write(&chunk).now_or_never() {
+                accepted += written.unwrap();
+            }
+            assert!(accepted < 512 * 1024, "the kernel accepted {accepted} bytes");
+        }
+    }
 
     #[test]
     fn other_machines_can_connect_only_with_insecure() {

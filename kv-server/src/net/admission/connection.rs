@@ -25,6 +25,12 @@ use crate::support::locks::lock;
 
 /// Writes of up to this many bytes don't show that a client is reading its responses. They may be replies to pings.
 const CONTROL_WRITE_BYTES_MAX: usize = 64;
+/// The rate at which a client is assumed to read what it has accepted into its own buffers, in bytes per second.
+///
+/// gRPC libraries accept megabytes of a stream at once, and then nothing until the application has read half of them.
+const BUFFER_DRAIN_RATE: u64 = 256 * 1024;
+/// Maximum time for which a client is assumed to be reading from its own buffers.
+const BUFFER_DRAIN_MAX: Duration = Duration::from_secs(15);
 
 /// The state of one accepted connection, shared by its socket, its calls and its port. Times are on the port's clock.
 pub(crate) struct ConnectionState {
@@ -56,6 +62,8 @@ pub(super) struct Activity {
     pub(super) last_call: AtomicU64,
     /// When the client last accepted response bytes, or when it was last given some while it had none to read.
     last_read: AtomicU64,
+    /// When the client will have read all that it has accepted, at `BUFFER_DRAIN_RATE`.
+    drained_at: AtomicU64,
     /// When a streaming call, or a scan with its own snapshot, last got or released its slot without delay.
     stream_progress: AtomicU64,
     snapshot_progress: AtomicU64,
@@ -112,7 +120,11 @@ impl ConnectionState {
     /// Records that the socket has accepted `bytes` bytes.
     pub(crate) fn record_sent(&self, bytes: usize) {
         if bytes > CONTROL_WRITE_BYTES_MAX && self.unsent_bytes() > 0 {
-            self.restart_stall_timer();
+            let (Activity { last_read, drained_at, .. }, now) = (&self.activity, self.port.now());
+            let drained =
+                drained_at.load(Ordering::Relaxed).max(now) + bytes as u64 * 1_000_000_000 / BUFFER_DRAIN_RATE;
+            drained_at.store(drained.min(now + BUFFER_DRAIN_MAX.as_nanos() as u64), Ordering::Relaxed);
+            last_read.store(now, Ordering::Relaxed);
         }
     }
 
@@ -126,6 +138,11 @@ impl ConnectionState {
             return Duration::ZERO;
         }
         self.port.time_since(self.activity.last_read.load(Ordering::Relaxed))
+    }
+
+    /// Returns [`Self::stalled_for`], without the time in which the client may have been reading from its own buffers.
+    pub(super) fn stalled_since_drained(&self) -> Duration {
+        self.stalled_for().min(self.port.time_since(self.activity.drained_at.load(Ordering::Relaxed)))
     }
 
     /// Returns when the calls that wait for a slot of `resource` last made progress, if such slots may be held

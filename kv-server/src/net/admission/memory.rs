@@ -15,7 +15,6 @@ use tokio::time::Instant;
 use super::{
     ConnectionState, Resource, WeakList,
     ledger::{Ledger, REQUESTS},
-    rules::BACKLOG_BYTES,
     waiters::{RECHECK_INTERVAL, Waiters},
 };
 use crate::{
@@ -28,8 +27,15 @@ pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Lowest configurable limit on the memory for unread responses and open requests: enough for one message each for a
 /// few clients.
 pub(crate) const UNREAD_BYTES_MIN: usize = 8 * 1024 * 1024;
-/// A connection is stalled once it has had unsent responses for this long without accepting any bytes.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A connection is paused once it has had unsent responses for this long without accepting any bytes. Other demands
+/// then stop waiting for it to finish its turn.
+pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A connection is stalled once it has had unsent responses for this long without accepting any bytes. Other demands
+/// may then take its memory, which closes it.
+///
+/// A steady reader accepts bytes in large steps, because TCP and HTTP/2 only reopen a window once much of it was read.
+/// The timeout must still be well below the default deadline.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the connections of a port hold in total, and the demands that are waiting.
 pub(crate) struct PortMemory {
@@ -48,16 +54,38 @@ pub(crate) struct PortMemory {
     log_limit: LogRateLimit,
 }
 
-/// A recent count of what a port's stalled connections hold. It is only taken while memory is scarce.
+/// A recent count of what a port's paused connections hold. It is only taken while memory is scarce.
 #[derive(Default)]
 pub(super) struct Census {
-    pub(super) stalled: Ledger,
+    /// The connections that have accepted no bytes for a while. Gets have deadlines, and wait no longer for them.
+    pub(super) silent: NotReading,
+    /// Those of them that have also had the time to read their own buffers. Streams wait for that.
+    pub(super) drained: NotReading,
     /// When the count was taken, or `None` if it is out of date.
     taken: Option<u64>,
     /// When a large demand of each purpose last got its turn while memory was scarce.
     pub(super) last_turns: [u64; 4],
     /// When a demand was last admitted out of turn.
     pub(super) last_overdraft: u64,
+}
+
+/// What a group of paused connections holds.
+#[derive(Default)]
+pub(super) struct NotReading {
+    pub(super) paused: Ledger,
+    /// The part of their memory that stalled connections use or have reserved.
+    pub(super) stalled_bytes: usize,
+}
+
+impl NotReading {
+    fn count(&mut self, ledger: &Ledger, stalled_for: Duration) {
+        if stalled_for >= PAUSE_TIMEOUT {
+            self.paused.add_all(ledger);
+        }
+        if stalled_for >= STALL_TIMEOUT {
+            self.stalled_bytes += ledger.committed();
+        }
+    }
 }
 
 impl PortMemory {
@@ -114,11 +142,11 @@ impl PortMemory {
     pub(super) fn census(&self) -> MutexGuard<'_, Census> {
         let mut census = lock(&self.census);
         if census.taken.is_none_or(|taken| self.time_since(taken) >= RECHECK_INTERVAL) {
-            census.stalled = Ledger::default();
+            (census.silent, census.drained) = Default::default();
             census.taken = Some(self.now());
-            let connections = self.live_connections();
-            for connection in connections.iter().filter(|connection| connection.stalled_for() >= STALL_TIMEOUT) {
-                census.stalled.add_all(&connection.ledger);
+            for connection in self.live_connections() {
+                census.silent.count(&connection.ledger, connection.stalled_for());
+                census.drained.count(&connection.ledger, connection.stalled_since_drained());
             }
         }
         census
@@ -129,16 +157,22 @@ impl PortMemory {
         while self.ledger.used() > self.bytes_max {
             let connections = self.live_connections();
             let used = |connection: &&Arc<ConnectionState>| connection.ledger.used();
-            let is_exceeded = connections.iter().map(|connection| used(&connection)).sum::<usize>() > self.bytes_max;
-            let Some(largest) = connections.iter().max_by_key(used).filter(|_| is_exceeded) else { return };
+            let excess =
+                connections.iter().map(|connection| used(&connection)).sum::<usize>().saturating_sub(self.bytes_max);
+            let Some(largest) = connections.iter().max_by_key(used).filter(|_| excess > 0) else { return };
 
-            // The largest connection is spared if admission granted its memory: it holds responses, within its share.
+            // Connections that aren't reading pay, however little each holds, if they have filled most of the memory.
+            // They also pay for memory that admission granted: the largest connection's responses, within its share.
             let responses = largest.ledger.responses();
             let is_admitted = responses > largest.ledger.sum(REQUESTS) && responses <= self.bytes_max / 4 * 3;
-            let stalled = connections.iter().filter(|connection| {
-                is_admitted && used(connection) >= BACKLOG_BYTES && connection.stalled_for() >= STALL_TIMEOUT
+            let not_reading = [STALL_TIMEOUT, PAUSE_TIMEOUT].into_iter().find_map(|timeout| {
+                let candidates = connections.iter().filter(|connection| connection.stalled_for() >= timeout);
+                let bytes: usize = candidates.clone().map(|connection| used(&connection)).sum();
+                let victim = candidates
+                    .max_by_key(|connection| (connection.stalled_since_drained() >= timeout, used(connection)));
+                victim.filter(|_| bytes > self.bytes_max / 2 || (is_admitted && bytes >= excess))
             });
-            self.close(stalled.max_by_key(used).unwrap_or(largest));
+            self.close(not_reading.unwrap_or(largest));
             lock(&self.census).taken = None;
         }
     }

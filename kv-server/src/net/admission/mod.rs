@@ -7,7 +7,8 @@
 //!    count towards its share for gets or feeds, and a call stops waiting for a slot that no call releases.
 //! 3. When memory for responses runs out, the connection that holds the most and makes no progress pays, and nobody
 //!    else.
-//! 4. A client that keeps reading is never disconnected, however slowly it reads or however large its burst is.
+//! 4. A client that keeps reading is never disconnected, however large its burst is. But the node only sees it accept
+//!    bytes in steps. It must do so once per `STALL_TIMEOUT`, to which streams add the time to read its own buffers.
 //! 5. Memory stays within the limit, and every permit is returned on cancellation.
 //!
 //! Rule 5 takes precedence in two cases. A connection whose paused streams have used up its share of the memory must
@@ -108,8 +109,8 @@ impl ConnectionState {
         self.grant(demand).map(|(resource, amount)| self.charge(resource, amount))
     }
 
-    /// Returns whether `demand` would be admitted immediately, for a response that is sent without further delay.
-    pub(crate) fn has_capacity(&self, demand: Demand) -> bool {
+    /// Admits `demand` like [`Self::try_admit`], but without a permit, for a response that is sent immediately.
+    pub(crate) fn admit_unreserved(&self, demand: Demand) -> bool {
         self.grant(demand).is_some()
     }
 }

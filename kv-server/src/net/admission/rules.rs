@@ -2,7 +2,7 @@
 //!
 //! A demand for memory must pass two checks. Its connection must be within its *share*, which keeps any one client's
 //! large responses from taking the node beyond three quarters of the limit. And the node must have
-//! [capacity](PortMemory::has_capacity), which keeps all clients together below the limit.
+//! [capacity](PortMemory::take_turn), which keeps all clients together below the limit.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -15,7 +15,7 @@ use super::{
     ConnectionState, Demand, PortMemory, Resource,
     Resource::*,
     ledger::{BUFFERED, Ledger, UNSENT},
-    memory::STALL_TIMEOUT,
+    memory::{NotReading, PAUSE_TIMEOUT},
     waiters::RECHECK_INTERVAL,
 };
 use crate::net::http2::{CALLS_MIN, streaming_calls_max};
@@ -23,7 +23,7 @@ use crate::net::http2::{CALLS_MIN, streaming_calls_max};
 /// Responses smaller than this never wait for memory, since the call itself already uses about as much.
 pub(crate) const SMALL_VALUE_BYTES: usize = 4 * 1024;
 /// Minimum size of a large response, and of a backlog of unsent responses.
-pub(super) const BACKLOG_BYTES: usize = 64 * 1024;
+const BACKLOG_BYTES: usize = 64 * 1024;
 /// Memory that a scan fetches in one round, and that it holds while it is paused: a page, and entries for the next one.
 pub(super) const SCAN_BYTES: usize = 2 * PAGE_BYTES_MAX;
 /// Memory for scans, and again for feeds, that is always within a connection's share. It allows scans within scans.
@@ -82,7 +82,7 @@ impl ConnectionState {
             let has_share =
                 if bytes < BACKLOG_BYTES { port.ledger.used() + bytes <= limit / 8 * 7 } else { has_share_for_large };
             bytes < SMALL_VALUE_BYTES
-                || ((held < STREAM_SHARE_BYTES_MIN || has_share) && port.has_capacity(bytes, purpose))
+                || ((held < STREAM_SHARE_BYTES_MIN || has_share) && port.take_turn(bytes, purpose))
         };
 
         match demand {
@@ -104,11 +104,11 @@ impl ConnectionState {
                 (port.ledger.get(ReservedBodies) + bytes <= limit / 3).then_some((ReservedBodies, bytes))
             }
             Demand::Value(bytes) => {
-                port.admits_value(bytes, own.sum(&[UnsentReplies, ReservedValues])).then_some((ReservedValues, bytes))
+                port.admit_value(bytes, own.sum(&[UnsentReplies, ReservedValues])).then_some((ReservedValues, bytes))
             }
-            // A stalled client may need this message before it resumes its other feeds, for example to merge them.
+            // A paused client may need this message before it resumes its other feeds, for example to merge them.
             Demand::Feed(bytes) => {
-                let eighths = if self.stalled_for() >= STALL_TIMEOUT { 7 } else { 6 };
+                let eighths = if self.stalled_for() >= PAUSE_TIMEOUT { 7 } else { 6 };
                 let has_share = port.ledger.used() + own.get(ReservedFeeds) + bytes <= limit / 8 * eighths;
                 admits_stream(bytes, own.sum(FEEDS), has_share, Purpose::Feed).then_some((ReservedFeeds, bytes))
             }
@@ -121,8 +121,8 @@ impl ConnectionState {
             // While memory is scarce, scans fetch one at a time, and only need capacity for what they haven't reserved.
             Demand::Fetch { expected_bytes } => {
                 let has_capacity = match port.ledger.get(ReservedFetches) {
-                    0 => expected_bytes == 0 || port.has_capacity(expected_bytes, Purpose::Round),
-                    fetching => fetching < limit / 2 && port.has_capacity(SCAN_BYTES, Purpose::Round),
+                    0 => expected_bytes == 0 || port.take_turn(expected_bytes, Purpose::Round),
+                    fetching => fetching < limit / 2 && port.take_turn(SCAN_BYTES, Purpose::Round),
                 };
                 has_capacity.then_some((ReservedFetches, SCAN_BYTES))
             }
@@ -193,24 +193,24 @@ impl ConnectionState {
 }
 
 impl PortMemory {
-    /// Checks whether a get may send a value of `bytes` bytes to a client with `unsent_bytes` of unsent responses. A
+    /// Decides whether a get may send a value of `bytes` bytes to a client with `unsent_bytes` of unsent responses. A
     /// client with a backlog may only use as much memory as it leaves free for the next client.
-    pub(crate) fn admits_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
+    pub(crate) fn admit_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
         if bytes < SMALL_VALUE_BYTES || unsent_bytes + bytes < BACKLOG_BYTES {
             return true;
         }
         if unsent_bytes < BACKLOG_BYTES {
-            self.has_capacity(bytes, Purpose::Response)
+            self.take_turn(bytes, Purpose::Response)
         } else {
             self.is_below_shares(unsent_bytes + bytes)
         }
     }
 
-    /// Checks whether a batch stream may send a scan page of `bytes` bytes, with `unsent_bytes` of unsent responses.
+    /// Decides whether a batch stream may send a scan page of `bytes` bytes, with `unsent_bytes` of unsent responses.
     /// A scanning client asks all shards at once, so it gets one page at a time while half of the limit is in use.
-    pub(crate) fn admits_page(&self, bytes: usize, unsent_bytes: usize) -> bool {
+    pub(crate) fn admit_page(&self, bytes: usize, unsent_bytes: usize) -> bool {
         let is_within_share = unsent_bytes < PAGE_BYTES_MAX / 2 || self.bytes() + bytes <= self.bytes_max / 2;
-        bytes < BACKLOG_BYTES || (is_within_share && self.has_capacity(bytes, Purpose::Response))
+        bytes < BACKLOG_BYTES || (is_within_share && self.take_turn(bytes, Purpose::Response))
     }
 
     /// Checks whether `bytes` more would stay within the memory that clients with a backlog may use.
@@ -218,14 +218,14 @@ impl PortMemory {
         self.ledger.committed() + bytes <= self.bytes_max / 4 * 3
     }
 
-    /// Checks whether the node has capacity for `bytes` more.
+    /// Decides whether the node has capacity for `bytes` more. While memory is scarce, a success uses up a turn.
     ///
     /// Part of the limit is kept free for what can't wait. Long scans, and bursts of large responses, stop an eighth
     /// below the limit. But scans may stay there for long, so shorter scans and a few other responses may use more.
     ///
-    /// Stalled connections may never free their memory, so two kinds of overdraft keep the others going. An overdraft
+    /// Paused connections may never free their memory, so two kinds of overdraft keep the others going. An overdraft
     /// may exceed the limit, but only by as much as stalled connections hold, and one of those is then closed.
-    fn has_capacity(&self, bytes: usize, purpose: Purpose) -> bool {
+    fn take_turn(&self, bytes: usize, purpose: Purpose) -> bool {
         let limit = self.bytes_max;
         let extra_slack = match purpose {
             Purpose::Response => self.ledger.sum(&[UnsentReplies, Queued, ReservedValues]),
@@ -240,25 +240,34 @@ impl PortMemory {
             return true;
         }
 
+        // A paused connection may be a steady reader between two steps. A demand that needs its memory therefore waits
+        // until it either reads or stalls.
+        let census = &mut *self.census();
+        let NotReading { paused, stalled_bytes } =
+            if purpose == Purpose::Response { &census.silent } else { &census.drained };
+        let ceiling = limit - limit / 32;
+        if needed > ceiling + stalled_bytes && needed <= ceiling + paused.committed() {
+            return false;
+        }
+
         // Clients that read take turns in an eighth of the limit, or one at a time if less than that is free. Only a
         // new buffer waits for other buffers.
-        let census = &mut *self.census();
-        let busy = |resources: &[Resource]| self.ledger.sum(resources).saturating_sub(census.stalled.sum(resources));
+        let busy = |resources: &[Resource]| self.ledger.sum(resources).saturating_sub(paused.sum(resources));
         let is_new_buffer = matches!(purpose, Purpose::Feed | Purpose::NewScan);
         let buffers = if is_new_buffer { busy(BUFFERED) + busy(&[ReservedScans, ReservedFeeds]) } else { 0 };
         let busy = busy(UNSENT) + buffers + self.ledger.sum(&[ReservedValues, ReservedFetches]);
         let last_turn = &mut census.last_turns[purpose as usize];
-        if busy < BACKLOG_BYTES || (needed <= limit - limit / 32 && busy + bytes.min(limit / 16) <= limit / 8) {
+        if busy < BACKLOG_BYTES || (needed <= ceiling && busy + bytes.min(limit / 16) <= limit / 8) {
             *last_turn = if bytes < BACKLOG_BYTES { *last_turn } else { self.now() };
             return true;
         }
 
-        // Slow readers may occupy that eighth for long. So admit an occasional demand that only the stalled keep out.
-        // It must not exceed the limit while its kind is taking turns, because the stalled may be waiting for theirs.
-        let is_due = needed.saturating_sub(census.stalled.committed()) <= watermark
+        // Slow readers may occupy that eighth for long. So admit an occasional demand that only the paused keep out.
+        // It must not exceed the limit while its kind is taking turns, because the paused may be waiting for theirs.
+        let is_due = needed.saturating_sub(paused.committed()) <= watermark
             && self.ledger.get(ReservedValues) == 0
             && self.time_since(census.last_overdraft) >= RECHECK_INTERVAL
-            && (needed <= limit || self.time_since(*last_turn) >= STALL_TIMEOUT);
+            && (needed <= limit || self.time_since(*last_turn) >= PAUSE_TIMEOUT);
         if is_due {
             census.last_overdraft = self.now();
         }

@@ -116,10 +116,10 @@ impl ResponseSender {
             // The port only accounts for results once they are flushed, so add the unflushed bytes here.
             let unflushed = waiting.read_bytes;
             let is_admitted = if is_range_result {
-                memory.admits_page(unflushed + bytes, unflushed + connection.unsent_bytes())
+                memory.admit_page(unflushed + bytes, unflushed + connection.unsent_bytes())
             } else {
                 let unsent = unflushed + waiting.queued.amount();
-                unsent < STREAM_UNREAD_BYTES_MAX / 4 * 3 && memory.admits_value(unflushed + bytes, unsent)
+                unsent < STREAM_UNREAD_BYTES_MAX / 4 * 3 && memory.admit_value(unflushed + bytes, unsent)
             };
             if is_admitted {
                 waiting.read_bytes += bytes;

@@ -1,12 +1,12 @@
 //! Tests of a port's memory limit with real connection state and response streams.
 
-use std::{sync::Arc, task::Context};
+use std::{sync::Arc, task::Context, time::Duration};
 
 use bytes::Bytes;
 
 use crate::{
     net::{
-        admission::{ConnectionState, Demand, PortMemory, memory::STALL_TIMEOUT},
+        admission::{ConnectionState, Demand, PortMemory, Resource, memory::STALL_TIMEOUT},
         replies::response_stream::{ResponseSender, tests::fill},
     },
     telemetry::metrics::UnreadCounters,
@@ -77,6 +77,39 @@ async fn the_largest_stalled_connection_pays_although_a_reader_holds_more() {
     assert_eq!(connections.map(|(_, connection)| connection.is_aborted()), [false, true, false]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn many_small_stalled_connections_pay_for_a_reader_or_a_writer() {
+    for resource in [Resource::UnsentReplies, Resource::PartialBytes] {
+        let memory = memory(8);
+        let stalled = |_| ConnectionState::open(&memory, None).charge(Resource::UnsentFeeds, MIB / 32);
+        let stalled: Vec<_> = (0..255).map(stalled).collect();
+        tokio::time::advance(STALL_TIMEOUT).await;
+
+        let healthy = ConnectionState::open(&memory, None);
+        assert!(healthy.admit_unreserved(Demand::Value(MIB)));
+        let _message = healthy.charge(resource, MIB);
+        assert!(!healthy.is_aborted(), "{resource:?}");
+        assert_eq!(stalled.iter().filter(|held| held.connection().is_aborted()).count(), 31);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_waits_while_a_client_may_be_reading_from_its_own_buffers() {
+    for (accepted_bytes, wait_seconds) in [(0, 3), (2 * MIB, 11), (100 * MIB, 18)] {
+        let memory = memory(8);
+        let reader = ConnectionState::open(&memory, None);
+        let _pages = reader.charge(Resource::UnsentScans, 7 * MIB);
+        reader.record_sent(accepted_bytes);
+
+        let began = tokio::time::Instant::now();
+        let other = ConnectionState::open(&memory, None);
+        drop(other.admit(Demand::Value(MIB)).await.unwrap());
+        assert!(began.elapsed() < STALL_TIMEOUT + Duration::from_secs(1), "a get must meet its deadline");
+        other.admit(Demand::Scan(2 * MIB)).await.unwrap();
+        assert_eq!(began.elapsed().as_secs(), wait_seconds);
+    }
+}
+
 #[test]
 fn readers_with_a_backlog_leave_memory_for_the_next_one() {
     let memory = memory(64);
@@ -84,7 +117,7 @@ fn readers_with_a_backlog_leave_memory_for_the_next_one() {
     let mut admitted = || {
         let connection = ConnectionState::open(&memory, None);
         let before = held.len();
-        while connection.has_capacity(Demand::Value(MIB)) {
+        while connection.admit_unreserved(Demand::Value(MIB)) {
             held.push(connection.call(0).hold(Bytes::from(vec![0; MIB])));
         }
         held.len() - before
@@ -96,7 +129,7 @@ fn readers_with_a_backlog_leave_memory_for_the_next_one() {
 fn a_paused_stream_does_not_hold_up_the_gets_of_its_connection() {
     let connection = ConnectionState::open(&memory(16), None);
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 12 * MIB]));
-    assert!(connection.has_capacity(Demand::Value(MIB)));
+    assert!(connection.admit_unreserved(Demand::Value(MIB)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,5 +139,5 @@ async fn reserved_memory_never_closes_a_connection() {
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 15 * MIB / 2]));
     let _reservation = connection.admit(Demand::Value(MIB)).await.unwrap();
     assert!(!connection.is_aborted());
-    assert!(!ConnectionState::open(&memory, None).has_capacity(Demand::Value(MIB)));
+    assert!(!ConnectionState::open(&memory, None).admit_unreserved(Demand::Value(MIB)));
 }

@@ -76,7 +76,7 @@ impl Node {
         match call {
             Call::Get(bytes) => {
                 read_from_shard(bytes).await?;
-                if !connection.has_capacity(Demand::Value(bytes)) {
+                if !connection.admit_unreserved(Demand::Value(bytes)) {
                     let _reservation = connection.admit(Demand::Value(bytes)).await?;
                     read_from_shard(bytes).await?;
                 }

@@ -8,9 +8,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::net::admission::ConnectionState;
 
-/// Time that one write to the socket takes.
-const WRITE_MILLIS: usize = 4;
-
 /// The client's end of one or more calls, which reads their responses unless it is paused.
 pub(super) struct Reader(CancellationToken);
 
@@ -34,17 +31,19 @@ impl Reader {
 pub(super) struct Link {
     pub(super) connection: Arc<ConnectionState>,
     bytes_per_milli: usize,
+    /// Time that one write to the socket takes.
+    write_millis: usize,
     socket: Mutex<()>,
 }
 
 impl Link {
-    pub(super) fn new(connection: Arc<ConnectionState>, bytes_per_milli: usize) -> Self {
-        Self { connection, bytes_per_milli, socket: Mutex::default() }
+    pub(super) fn new(connection: Arc<ConnectionState>, bytes_per_milli: usize, write_millis: usize) -> Self {
+        Self { connection, bytes_per_milli, write_millis, socket: Mutex::default() }
     }
 
     /// Sends a chunk of a response, and drops it once `reader` has read all of it.
     pub(super) async fn send(&self, chunk: Bytes, reader: &Reader) {
-        for piece in chunk.chunks(self.bytes_per_milli * WRITE_MILLIS) {
+        for piece in chunk.chunks(self.bytes_per_milli * self.write_millis) {
             reader.0.cancelled().await;
             let _turn = self.socket.lock().await;
             sleep(Duration::from_millis(piece.len().div_ceil(self.bytes_per_milli) as u64)).await;

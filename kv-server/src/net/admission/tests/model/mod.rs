@@ -33,6 +33,9 @@ const ORDINARY_PERCENT: usize = 60;
 /// Read rates, in bytes per millisecond.
 const FAST: usize = 256 * KIB;
 const SLOW: usize = 4 * KIB;
+/// Time that one write to the socket takes, in milliseconds: usually, and for a client that reads in steps.
+const WRITE_MILLIS: usize = 4;
+const STEP_MILLIS: usize = 2_500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Behaviour {
@@ -40,6 +43,8 @@ enum Behaviour {
     WellBehaved,
     /// Makes many calls at once, and reads them all, perhaps slowly.
     Bursting,
+    /// Like `Bursting`, but its flow-control window only reopens after each mebibyte, which takes seconds to read.
+    Stepping,
     /// Pauses a long scan, and only resumes it after its other calls have finished.
     Nested,
     /// Pauses a long scan for [`PAUSE`].
@@ -104,10 +109,10 @@ impl Model {
 
         match behaviour {
             Behaviour::WellBehaved => one_by_one().await,
-            Behaviour::Bursting => {
+            Behaviour::Bursting | Behaviour::Stepping => {
                 let results = join_all(calls.iter().map(|call| node.run(link, *call, &reading))).await;
                 if let Some(error) = results.into_iter().find_map(Result::err) {
-                    self.report(format!("Bursting: {:?} was refused: {error}", calls[0]));
+                    self.report(format!("{behaviour:?}: {:?} was refused: {error}", calls[0]));
                 }
             }
             Behaviour::Nested | Behaviour::Paused | Behaviour::Busy => {
@@ -140,8 +145,11 @@ impl Model {
     /// Runs one client on a connection of its own, after `delay`, until it finishes or is disconnected.
     async fn client(&self, delay: Duration, behaviour: Behaviour, calls: Vec<Call>, mut random: Rng) {
         sleep(delay).await;
-        let rate = if behaviour == Behaviour::Bursting && random.bool() { SLOW } else { FAST };
-        let link = Arc::new(Link::new(self.node.connect(), rate));
+        let link = Arc::new(match behaviour {
+            Behaviour::Stepping => Link::new(self.node.connect(), MIB.div_ceil(STEP_MILLIS), STEP_MILLIS),
+            Behaviour::Bursting if random.bool() => Link::new(self.node.connect(), SLOW, WRITE_MILLIS),
+            _ => Link::new(self.node.connect(), FAST, WRITE_MILLIS),
+        });
         self.links.borrow_mut().push(Arc::clone(&link));
 
         tokio::select! {
@@ -280,6 +288,14 @@ fn gets_within_scans_take_turns_in_what_is_left() {
 fn readers_that_want_several_times_the_memory_take_turns() {
     for call in [Call::Get(MIB), LONG_SCAN, Call::Claim(MIB), Call::Watch(MIB), Call::Subscription(MIB)] {
         let clients = vec![(0, Behaviour::Bursting, vec![call; 2]); 50];
+        assert_eq!(run(32 * MIB, clients, &mut Rng::with_seed(0)), (Vec::new(), 0), "{call:?}");
+    }
+}
+
+#[test]
+fn readers_that_accept_bytes_in_large_steps_are_not_disconnected() {
+    for call in [Call::Get(MIB), LONG_SCAN, Call::Watch(MIB), Call::Subscription(MIB)] {
+        let clients = vec![(0, Behaviour::Stepping, vec![call]); 40];
         assert_eq!(run(32 * MIB, clients, &mut Rng::with_seed(0)), (Vec::new(), 0), "{call:?}");
     }
 }
