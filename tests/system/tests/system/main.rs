@@ -2,6 +2,7 @@
 //! test binary takes seconds to link.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
+mod aged;
 mod chaos;
 mod check;
 mod e2e;
