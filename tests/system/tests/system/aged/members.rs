@@ -2,10 +2,10 @@
 
 use super::site::{Site, Stop};
 
-/// Returns the number of replicas of each shard.
+/// Returns the number of replicas of each data shard. The meta shard has its own rule.
 async fn replica_counts(site: &Site) -> Vec<usize> {
     let shards = site.client().await.admin().shards().await.unwrap();
-    shards.iter().map(|shard| shard.replicas.len()).collect()
+    shards.iter().filter(|shard| shard.arc.is_some()).map(|shard| shard.replicas.len()).collect()
 }
 
 #[tokio::test]
@@ -69,7 +69,7 @@ async fn a_shard_is_split_and_moved_and_the_number_of_replicas_changes() {
     let mut site = Site::aged("--shards-per-node 0").await;
     site.run("kv shard split 12 --wait 5m");
     site.verify().await;
-    assert_eq!(replica_counts(&site).await, [3; 14]);
+    assert_eq!(replica_counts(&site).await, [3; 13]);
 
     site.start(4);
     site.start(5);
@@ -78,13 +78,13 @@ async fn a_shard_is_split_and_moved_and_the_number_of_replicas_changes() {
     site.run("kv config set replication 5");
     site.settle().await;
     site.verify().await;
-    assert_eq!(replica_counts(&site).await, [5; 14]);
+    assert_eq!(replica_counts(&site).await, [5; 13]);
 
     site.age().await;
     site.run("kv config set replication 3");
     site.settle().await;
     site.verify().await;
-    assert_eq!(replica_counts(&site).await, [3; 14]);
+    assert_eq!(replica_counts(&site).await, [3; 13]);
 
     let shard = site.client().await.admin().shards().await.unwrap().pop().unwrap();
     let holders: Vec<_> = shard.replicas.iter().map(|replica| replica.node.0).collect();
