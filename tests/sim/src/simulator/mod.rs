@@ -22,7 +22,8 @@
 //! A run has two phases. In the fault phase, faults are injected while clients run their workload. In the quiet phase,
 //! links are healed and all nodes that are allowed to run are started (in some runs, a minority stays unavailable and
 //! returns later). Within a bounded time, every shard must then have one leader, serve a read of every key, accept a
-//! write to it and read that back, and all replicas must converge to the same state.
+//! write to it and read that back, and all replicas must converge to the same state. A
+//! [liveness run](scenarios::liveness) inserts a third phase between the two, in which some faults never end.
 //!
 //! Each module only imports the modules listed above it:
 //!
@@ -56,5 +57,5 @@ use self::{
 pub fn run(plan: Plan, trace: Trace) -> (Report, History) {
     let mut world = World::new(plan, trace);
     world.run_until(world.plan.faults_micros);
-    world.end()
+    if world.plan.liveness.is_checked { scenarios::liveness::finish(world) } else { world.end() }
 }

@@ -94,6 +94,16 @@ fn shards_commit_and_keys_expire_while_faults_last() {
     }
 }
 
+/// `.ci/simulate` runs more seeds with `sim --liveness`.
+#[test]
+fn shards_with_a_quorum_serve_while_another_has_none() {
+    let mut plan = Plan::draw(14, Options::default());
+    plan.focus_on_liveness();
+    let (report, _) = simulator::run(plan, Trace::new(None));
+    assert_eq!(report.failure, None);
+    assert!(report.counts.quorums_lost > 0, "choose a seed in which a shard loses its quorum");
+}
+
 #[test]
 #[ignore = "slow"]
 fn backups_under_faults_are_complete_and_tear_no_transaction() {

@@ -74,7 +74,12 @@ fn command(arguments: &Arguments, plan: &Plan) -> String {
     if options.light {
         command += " --light";
     }
-    for setting in plan.overrides_from(&Plan::draw(plan.seed, options)) {
+    let mut drawn = Plan::draw(plan.seed, options);
+    if plan.liveness.is_checked {
+        command += " --liveness";
+        drawn.focus_on_liveness();
+    }
+    for setting in plan.overrides_from(&drawn) {
         command += &format!(" --set {setting}");
     }
     command + " --trace"

@@ -95,6 +95,13 @@ struct Arguments {
     /// shards are agreeing on a snapshot's point in time.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups", "topics"])]
     snapshots: bool,
+    /// Generates runs in which some nodes and links fail permanently. Every shard with a quorum must serve every client,
+    /// restarted nodes must become ready, and memory and the WAL must stay within their limits.
+    #[arg(
+        long,
+        conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups", "topics", "snapshots"]
+    )]
+    liveness: bool,
     /// Writes a text trace of all events to this file, or to standard output for `-`.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
@@ -268,6 +275,9 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     }
     if arguments.leases {
         plan.focus_on_leases();
+    }
+    if arguments.liveness {
+        plan.focus_on_liveness();
     }
 
     arguments.set.iter().try_for_each(|setting| plan.set(setting))?;

@@ -51,6 +51,7 @@ impl Plan {
         let mut plan = Self {
             seed,
             faults_kept: FaultSelection::All,
+            liveness: Default::default(),
             nodes,
             shards: rng.u64(1..=8),
             replication,
@@ -117,6 +118,7 @@ impl Plan {
         Self {
             seed,
             faults_kept: FaultSelection::All,
+            liveness: Default::default(),
             nodes: 3,
             shards: 4,
             replication: 3,

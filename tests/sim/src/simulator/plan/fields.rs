@@ -74,7 +74,7 @@ impl Plan {
                 active_bytes_max apply_bytes_max tables_bytes_max kept_bytes_max kept_node_bytes_max uncommitted_bytes_max
                 async_commands_max async_bytes_max async_micros_max waiting_requests_max block_bytes_max log_bytes_max
                 disk_reserve_bytes stream_ticks_max raise_ticks silence_ticks split_bytes shards_per_node move_bytes_per_second
-                watch_history_bytes read_lease;
+                watch_history_bytes read_lease spare_bytes_max;
             inbox: requests_max wait_micros_max peer_bytes_max turn_inputs_max turn_bytes_max;
             costs: turn_micros input_micros sync_micros_min sync_micros_max install_micros_max step_micros start_micros;
             links: delay_micros_min jitter_micros ordered drop_ppm duplicate_ppm late_ppm late_micros_max reported_percent;
@@ -94,6 +94,7 @@ impl Plan {
                 shared_percent partitions publish_millis forge_millis;
             backups: operators pause_micros_max delay_micros_max lopsided_percent;
             snapshots: readers users pause_micros_max keep_micros_max abandoned_percent fault_ppm replaced_files_max;
+            liveness: is_checked cuts_links has_contention hot_keys cycle_writers hot_writes_percent;
             names: often trees_go_back;
             storage: compression_percent small_blocks_percent merge_room_percent random_values_percent prompt_reports;
         );

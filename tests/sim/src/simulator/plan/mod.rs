@@ -26,7 +26,7 @@ use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 
 pub use self::parts::{
     backups::Backups, bootstrap::BootstrapPlan, clients::Clients, cold_reads::ColdReads, data::Data,
-    deposed_leaders::StaleLeaders, directories::DirectoryFaults, diverged_state::Divergences,
+    deposed_leaders::StaleLeaders, directories::DirectoryFaults, diverged_state::Divergences, liveness::Liveness,
     lost_leaders::LeaderLosses, members::Members, operations::OperationsPlan, snapshots::Snapshots, storage::Storage,
 };
 
@@ -47,6 +47,8 @@ pub struct Plan {
     pub seed: u64,
     /// Which of the randomly generated faults are actually injected.
     pub faults_kept: FaultSelection,
+    /// Whether this is a [liveness run](crate::simulator::scenarios::liveness), and its parameters.
+    pub liveness: Liveness,
     /// Number of nodes at bootstrap.
     pub nodes: u64,
     /// Number of shards at bootstrap, excluding the meta shard.

@@ -8,12 +8,13 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "seed {}: {} nodes, {} shards of {} replicas and the meta shard; {} s with faults, then quiet",
+            "seed {}: {} nodes, {} shards of {} replicas and the meta shard; {} s with faults, then {}",
             self.seed,
             self.nodes,
             self.shards,
             self.replication,
-            self.faults_micros / 1_000_000
+            self.faults_micros / 1_000_000,
+            if self.liveness.is_checked { "permanent faults" } else { "quiet" }
         )?;
         self.show_work_and_network(f)?;
         self.show_nodes(f)?;

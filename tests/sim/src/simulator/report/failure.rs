@@ -14,6 +14,15 @@ use crate::invariants::{
 /// Maximum number of operations shown in a failure explanation, if the checker didn't supply a minimized history.
 const OPERATIONS_MAX: usize = 12;
 
+/// The names of the properties that liveness runs check.
+pub(crate) mod liveness {
+    pub(crate) const SERVES: &str = "every shard with a quorum serves every client";
+    pub(crate) const COMMITS: &str = "every client's transaction commits";
+    pub(crate) const READY: &str = "a node becomes ready without a write";
+    pub(crate) const WITHIN_LIMITS: &str = "memory and the WAL stay within their limits";
+    pub(crate) const NO_WAITS: &str = "no write waits under a light load";
+}
+
 /// Each property's name, with a one-sentence description of the guarantee that it checks.
 const GUARANTEES: &[(&str, &str)] = &[
     (
@@ -54,6 +63,11 @@ const GUARANTEES: &[(&str, &str)] = &[
     ("each request is answered once", "A request is answered once, and nobody is answered who did not ask."),
     ("what is applied decodes", "What is in the log can be read."),
     ("a node ends only for a reason", "A node ends by itself only for a fault of its disk, or if it may take no part."),
+    (liveness::SERVES, "A shard with a healthy quorum serves reads and writes, whatever the state of other shards."),
+    (liveness::COMMITS, "No transaction starves, however many others contend for its keys."),
+    (liveness::READY, "A node that reaches the leaders of its shards reports that it is ready, even if they are idle."),
+    (liveness::WITHIN_LIMITS, "A node's memory and WAL are bounded, even while some of its shards have no quorum."),
+    (liveness::NO_WAITS, "Checkpoints free memory and WAL space early enough that a light load is never throttled."),
     ("no node panics", "Nothing that arrives brings a node down."),
     ("a whole log is never refused", "A node whose disk was not damaged starts."),
     (

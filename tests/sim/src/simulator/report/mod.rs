@@ -78,6 +78,8 @@ pub struct Counts {
     /// Number of nodes that stayed unavailable after fault injection stopped, until the remaining nodes had served all
     /// requests.
     pub away: u64,
+    /// Number of shards that the permanent faults of a liveness run left without a quorum.
+    pub quorums_lost: u64,
     /// Number of times the simulator chose to corrupt a replica's state, including the times when it then skipped the
     /// fault.
     pub divergences_drawn: u64,
@@ -281,6 +283,9 @@ impl fmt::Display for Report {
                 "  {} shards split, {} replicas made from the other shard's",
                 counts.splits, counts.split_children
             )?;
+        }
+        if counts.quorums_lost > 0 {
+            writeln!(f, "  {} shards permanently without a quorum", counts.quorums_lost)?;
         }
         if counts.asked_to_stop + counts.away > 0 {
             let stopped = counts.asked_to_stop;

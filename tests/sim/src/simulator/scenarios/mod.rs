@@ -9,6 +9,7 @@ pub mod digraphs;
 mod disk_tests;
 pub mod every_network;
 pub mod limits;
+pub mod liveness;
 pub mod overload;
 pub mod pauses;
 pub mod recovery;

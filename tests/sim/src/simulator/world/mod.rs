@@ -221,6 +221,8 @@ pub struct World {
     pub(super) installs_rng: Rng,
     /// The time at which each shard last acknowledged a write, in simulated microseconds.
     pub(super) written_at: BTreeMap<ShardId, u64>,
+    /// The last error with which each node rejected a write to each shard as overloaded.
+    pub(super) overloaded_writes: BTreeMap<(usize, ShardId), Error>,
     pub(super) facts: Vec<Fact>,
     pub(super) statuses: Vec<ShardStatus>,
     pub(super) outputs: Vec<Output>,
@@ -302,6 +304,7 @@ impl World {
             tape: None,
             installs_rng: plan.stream("slow installs"),
             written_at: BTreeMap::new(),
+            overloaded_writes: BTreeMap::new(),
             facts: Vec::new(),
             statuses: Vec::new(),
             outputs: Vec::new(),

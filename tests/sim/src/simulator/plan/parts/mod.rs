@@ -10,6 +10,7 @@ pub(super) mod directories;
 pub(super) mod diverged_state;
 pub(super) mod file_trees;
 pub(super) mod leases;
+pub(super) mod liveness;
 pub(super) mod lost_leaders;
 pub(super) mod members;
 pub(super) mod operations;

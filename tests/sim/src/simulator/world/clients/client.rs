@@ -69,7 +69,7 @@ pub struct Client {
     pub(crate) endpoint: usize,
     /// Whether the client has a request for the shard map in flight.
     pub(crate) is_fetching_map: bool,
-    workload: Workload,
+    pub(crate) workload: Workload,
     pub(crate) rng: Rng,
     pub(crate) sessions: BTreeMap<ShardId, Session>,
     /// The sequence numbers of the unanswered writes in each session. Sessions that the client has since replaced are
@@ -203,13 +203,21 @@ impl World {
         self.begin(client, Operation::Get { key, consistency: Consistency::Linearizable }, deadline, Some(0));
     }
 
-    fn begin(&mut self, client: usize, operation: Operation, deadline: u64, must_succeed: Option<u32>) {
+    /// Starts a read or write that is recorded in the history, and returns its number there.
+    pub(crate) fn begin(
+        &mut self,
+        client: usize,
+        operation: Operation,
+        deadline: u64,
+        must_succeed: Option<u32>,
+    ) -> u64 {
         let call = record::call(&operation, self.plan.slow_ppm_max(), self.plan.operated.async_by_default);
         let moment = self.observer.own_moment();
         let recorded = self.observer.history.invoke(client as u64, call, moment);
         self.trace.record([self.now, client as u64, recorded]);
         self.trace.log(self.now, || format!("c{client} asks {recorded}: {operation:?}"));
         self.open(client, operation, deadline, Some(recorded), None, must_succeed);
+        recorded
     }
 
     /// Starts a client operation. For an ordinary read or write, `recorded` is its number in the client history. For an

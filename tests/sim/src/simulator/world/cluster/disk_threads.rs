@@ -26,10 +26,10 @@ impl World {
         }
 
         self.record_pending_batch(node);
-        let process = self.machines[node].process.as_mut().expect("the process is current");
-        match process.write_log() {
+        let writing_since = self.machines[node].process.as_ref().expect("the process is current").writing_since;
+        match self.machines[node].write_log() {
             Ok((batch, mut report)) => {
-                report.sync_micros = self.now - process.writing_since;
+                report.sync_micros = self.now - writing_since;
                 self.record_on_tape(node, || TapeEvent::Synced);
                 self.observe_synced(node, &batch);
                 self.trace.record([self.now, report.number.0, report.bytes]);

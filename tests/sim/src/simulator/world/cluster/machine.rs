@@ -97,6 +97,9 @@ pub struct Machine {
     pub last_turn: (u64, Time),
     /// If set, a power loss interrupts the next start after this many disk operations.
     pub crash_after_operations: Option<u64>,
+    /// If set, a power loss interrupts the next WAL append that needs more than this many disk operations, such as one
+    /// that starts a segment or copies entries.
+    pub(crate) crash_in_long_append: Option<u64>,
     /// The machine's bootstrap state, if it is an initial member in a run that simulates cluster bootstrap.
     pub(crate) member: Option<Member>,
     /// Feature level of the build that the machine is running or will start next.
@@ -228,6 +231,7 @@ impl Machine {
             pause_after_sync: None,
             last_turn: (0, Time(0)),
             crash_after_operations: None,
+            crash_in_long_append: None,
             member: (plan.founding.from_empty && id.0 <= plan.nodes)
                 .then(|| Member::new(id, plan, plan.founding.cut_percent)),
             build: if id.0 <= plan.members.older { plan.members.older_build(id.0) } else { plan.members.newest() },
@@ -386,6 +390,22 @@ impl Machine {
     /// Replaces the machine's bootstrap record.
     pub(crate) fn adopt_bootstrap_record(&mut self, record: BootstrapRecord) {
         self.bootstrap_record = record;
+    }
+
+    /// Writes the running process's pending WAL batch, and injects the power loss of [`Self::crash_in_long_append`].
+    pub(crate) fn write_log(&mut self) -> Result<(LogBatch, LogReport), String> {
+        let process = self.process.as_mut().expect("only a running process has a WAL batch");
+        let Some(operations) = self.crash_in_long_append else { return process.write_log() };
+
+        self.disk.power_off_after(operations);
+        let written = process.write_log();
+        if written.is_ok() {
+            // Cancel the countdown.
+            self.disk.kill();
+        } else {
+            self.crash_in_long_append = None;
+        }
+        written
     }
 
     /// Limits the disk's free space to `free` bytes, or removes the limit if `free` is `None`.

@@ -1,7 +1,7 @@
 //! Delivers client requests to nodes and sends the responses back.
 
 use kv_core::{
-    error::Error,
+    error::{Error, ErrorKind},
     io::{Answer, Input, Operation, Request},
     types::{NodeId, RequestId, ShardId, Time},
 };
@@ -50,7 +50,7 @@ impl World {
         }
 
         let process = self.machines[node].process.as_mut().expect("it just took a turn");
-        let Some((client, shard, ..)) = process.serving.remove(&request) else {
+        let Some((client, shard, operation, _)) = process.serving.remove(&request) else {
             let what = format!("node {} answered request {request} twice, or without being asked", node + 1);
             self.fail("each request is answered once", what);
             return;
@@ -62,6 +62,11 @@ impl World {
 
         if matches!(result, Ok(Answer::Written { .. })) {
             self.written_at.insert(shard, self.now);
+        }
+        if let (Operation::Write { .. }, Err(error)) = (&operation, &result)
+            && error.kind() == ErrorKind::Overloaded
+        {
+            self.overloaded_writes.insert((node, shard), error.clone());
         }
         self.trace.record([self.now, request.0, u64::from(result.is_ok())]);
         self.trace.log(self.now, || format!("n{} answers {request}: {result:?}", node + 1));

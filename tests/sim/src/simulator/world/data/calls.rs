@@ -137,6 +137,21 @@ impl World {
         }
     }
 
+    /// Sends a unique transaction without requirements, and returns its number for [`Self::take_transaction_result`].
+    pub(crate) fn transact_for_result(&mut self, client: usize, transaction: Transaction) -> u64 {
+        let number = self.data.last;
+        self.data.awaited.insert(number, None);
+        assert!(self.transact(client, transaction), "no two transactions are alike");
+        number
+    }
+
+    /// Removes and returns the result of the transaction with this number, or `None` if it is still in flight.
+    pub(crate) fn take_transaction_result(&mut self, number: u64) -> Option<Result<(), ErrorKind>> {
+        let result = (*self.data.awaited.get(&number)?)?;
+        self.data.awaited.remove(&number);
+        Some(result)
+    }
+
     /// Sends a write or a transaction, unless an identical one was sent before. Returns whether it was sent.
     pub(crate) fn call(&mut self, client: usize, operation: Operation) -> bool {
         let at = self.observer.own_moment();

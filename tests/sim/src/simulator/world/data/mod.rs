@@ -24,7 +24,7 @@ use std::{
 use fastrand::Rng;
 use kv_core::{
     command::{Command, CommandOutcome, Mutation},
-    error::{Error, Outcome},
+    error::{Error, ErrorKind, Outcome},
     io::{Answer, Operation},
     range::KeyRange,
     state::memtable::{FrozenMemtable, Memtable},
@@ -102,6 +102,8 @@ pub(crate) struct DataClients {
     pub(crate) backups: BackupChecker,
     /// Number of cross-shard transactions that were reported to their callers as committed.
     pub(crate) commits: u64,
+    /// The transactions whose results a scenario waits for, by sequence number, each with its result once that arrives.
+    awaited: BTreeMap<u64, Option<Result<(), ErrorKind>>>,
     expiry: ExpiryChecker,
     lateness: LatenessChecker,
     /// Weak references to the memtables that nodes froze for checkpoints, used to detect leaks.
@@ -132,6 +134,7 @@ impl DataClients {
             cross_shard: CrossShardChecker::default(),
             backups: BackupChecker::default(),
             commits: 0,
+            awaited: BTreeMap::new(),
             expiry: ExpiryChecker::default(),
             lateness: LatenessChecker::default(),
             tables: Vec::new(),
@@ -241,6 +244,9 @@ impl World {
             .as_ref()
             .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
         *self.counts.operations.entry((record::operation_label(operation), outcome)).or_default() += 1;
+        if let Some(awaited) = self.data.awaited.get_mut(&number) {
+            *awaited = Some(result.as_ref().map(drop).map_err(Error::kind));
+        }
         let is_on_topic = self.topic_answered(number, operation, &result);
         match operation {
             Operation::AwaitMessages(_) | Operation::GetTtl { .. } if is_on_topic => {}

@@ -33,12 +33,12 @@ pub struct DiskInjector {
 
 impl DiskInjector {
     /// Creates an injector with a random subset of the disk fault kinds enabled. None are enabled if the plan has no
-    /// basic faults, such as crashes or partitions.
+    /// basic faults, such as crashes or partitions, or if it checks liveness.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let mut rng = plan.stream("disk faults");
         let mut kinds = KINDS.to_vec();
-        kinds.retain(|_| rng.u8(..3) == 0 && plan.faults.any_enabled());
+        kinds.retain(|_| rng.u8(..3) == 0 && plan.faults.any_enabled() && !plan.liveness.is_checked);
         for (_, _, often) in &mut kinds {
             *often *= 0.3 + 1.4 * rng.f64();
         }
