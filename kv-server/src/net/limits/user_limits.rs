@@ -5,7 +5,8 @@
 //! larger than one second's byte allowance waits for a full bucket, and the remainder becomes debt.
 //!
 //! Renewals must not wait behind the user's other operations, or for its debt. They are admitted by buckets of their
-//! own, with the same rates. But they also fill the ordinary buckets, so the user's total stays within its limits.
+//! own, with nine tenths of the rates. But they also fill the ordinary buckets, so the user's total stays within its
+//! limits. The last tenth keeps renewals from starving the other operations.
 
 use std::{
     collections::BTreeMap,
@@ -62,8 +63,8 @@ impl UserRateLimiter {
             limits,
             operations: bucket(limits.operations),
             bytes: bucket(limits.bytes),
-            renewal_operations: bucket(limits.operations),
-            renewal_bytes: bucket(limits.bytes),
+            renewal_operations: bucket(limits.operations - limits.operations / 10),
+            renewal_bytes: bucket(limits.bytes - limits.bytes / 10),
             connections: Mutex::default(),
         }
     }
@@ -74,7 +75,7 @@ impl UserRateLimiter {
         take_from(self.operations.as_ref(), self.bytes.as_ref(), bytes)
     }
 
-    /// Charges a renewal with `bytes` request bytes to the user. Fails only if renewals alone reach a rate limit.
+    /// Charges a renewal with `bytes` request bytes to the user. Fails only if renewals have used up their share.
     pub(crate) fn take_renewal(&self, bytes: usize) -> Result<(), Error> {
         take_from(self.renewal_operations.as_ref(), self.renewal_bytes.as_ref(), bytes)?;
         self.operations.iter().for_each(|rate| rate.spend(1));
@@ -156,9 +157,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn renewals_go_first_but_do_not_raise_the_total_rate() {
+    async fn renewals_go_first_but_neither_raise_the_total_rate_nor_take_all_of_it() {
         for limits in [Limits { operations: 10, ..Limits::default() }, Limits { bytes: 100, ..Limits::default() }] {
-            for (renewals_per_second, expected) in [(3, (300, 703)), (50, (1_000, 10))] {
+            for (renewals_per_second, expected) in [(3, (300, 703)), (50, (900, 109))] {
                 let limiter = UserRateLimiter::new(limits);
                 let (mut renewals, mut others) = (0, 0);
                 for _ in 0..100 {
