@@ -29,7 +29,7 @@ use crate::{
         level::Level,
         types::{LogIndex, ShardId},
     },
-    storage::disk::{LogDisk, SegmentNumber},
+    storage::disk::{DiskErrorKind, LogDisk, SegmentNumber},
 };
 
 impl<D: LogDisk> Log<D> {
@@ -39,6 +39,12 @@ impl<D: LogDisk> Log<D> {
     /// Fails if a write fails.
     pub(super) fn copy_forward(&mut self) -> Result<(), LogError> {
         let Some(segment) = self.segment_to_copy() else { return Ok(()) };
+
+        // On a full disk, the rest of the current segment must remain for votes and truncations, which can free space.
+        match self.make_next() {
+            Err(LogError::Disk(error)) if error.kind == DiskErrorKind::Full => return Ok(()),
+            made => made?,
+        }
 
         // The segment may have been damaged while the node was running. Stopping now would lose the node, whereas the
         // shards still have the entries in memory, and may yet release them.

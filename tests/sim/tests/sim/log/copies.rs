@@ -158,10 +158,25 @@ fn nothing_is_copied_until_the_wal_has_the_level_for_it() {
 }
 
 #[test]
+fn on_a_full_disk_copies_leave_the_last_segment_to_the_shards() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut world = World::new(Level::ENTRY_COPIES, 2 * SEGMENT_BYTES, &mut random);
+    while world.write(1).unwrap().bytes <= LIMIT_BYTES / 4 * 3 {}
+    world.disk.set_bytes_max(Some(world.disk.bytes_used()));
+
+    // Copying the first segments would need a new one.
+    world.append(Vec::new()).unwrap();
+    world.append((2..=4).map(|shard| boundary(shard, world.last_index(shard), 1)).collect()).unwrap();
+    assert!(world.write(1).unwrap().bytes <= LIMIT_BYTES / 2);
+    world.restart(&mut random);
+}
+
+#[test]
 fn a_failed_read_only_delays_the_copy() {
     let mut random = fastrand::Rng::with_seed(1);
     let mut world = World::new(Level::ENTRY_COPIES, SEGMENT_BYTES, &mut random);
     while world.write(1).unwrap().bytes <= LIMIT_BYTES / 4 * 3 {}
+    world.log.prepare_next().unwrap();
     world.disk.fail_next_read();
     assert!(world.write(2 * WRITES_PER_LIMIT).unwrap().bytes <= LIMIT_BYTES);
     world.restart(&mut random);
