@@ -328,7 +328,7 @@ fn every_listing_says_what_the_cluster_is_missing() {
     };
     let mut cluster = Cluster::start(3);
     cluster.store.lock().map.level = 2;
-    says(&cluster, "the cluster works at level 2; it rises to 6");
+    says(&cluster, "the cluster works at level 2; it rises to 7");
     cluster.store.lock().map.level = 1;
     says(&cluster, "members can change once the nodes have agreed");
     cluster.raise_level();
