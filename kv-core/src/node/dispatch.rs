@@ -447,8 +447,12 @@ impl Node {
         }
         if report.wants_meta_checkpoint {
             self.replicas.work_on(META_SHARD, cx, |replica, cx| {
-                replica.request_checkpoint();
+                // A checkpoint adds a log entry, which would need another checkpoint a few segments later.
                 replica.truncate_log_to_checkpoint(cx);
+                if replica.log_bytes() > 0 {
+                    replica.request_checkpoint();
+                    replica.truncate_log_to_checkpoint(cx);
+                }
             });
         }
     }

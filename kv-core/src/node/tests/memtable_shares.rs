@@ -87,7 +87,9 @@ fn a_rejected_write_names_the_full_memory_and_the_shard_that_holds_it() {
     fill(&mut cluster, ShardId(2), 150 * KIB);
     cluster.run_ticks(20);
     fill(&mut cluster, ShardId(2), 300 * KIB);
-    cluster.run_ticks(2);
+
+    // Small writes have a reserve for as long as the node expects more large ones.
+    cluster.run_ticks(120);
     let stall = WriteStall { cause: StallCause::RaftLogs, shard: ShardId(2) };
     assert_eq!(cluster.nodes[&NODE].status().write_stall, Some(stall));
 
@@ -96,6 +98,30 @@ fn a_rejected_write_names_the_full_memory_and_the_shard_that_holds_it() {
     cluster.run_ticks(20);
     let error = cluster.hooks.replies[&request].clone().unwrap_err().to_string();
     assert!(error.contains("memory for Raft logs is full, and it is waiting for checkpoints of shard 2"), "{error}");
+}
+
+#[test]
+fn an_idle_meta_shard_stops_taking_checkpoints_for_the_wal_once_they_cover_its_log() {
+    let mut cluster = Cluster::start(1, 1, &Settings::default());
+    let ask_for_checkpoint = |cluster: &mut Cluster| {
+        cluster.ask(NODE, ShardId(1), put(write("a", "1"), Durability::Sync));
+        cluster.round();
+        let [Input::Synced(report)] = &mut cluster.inputs.get_mut(&NODE).unwrap()[..] else { panic!("no WAL block") };
+        report.wants_meta_checkpoint = true;
+        cluster.run_ticks(20);
+    };
+    ask_for_checkpoint(&mut cluster);
+
+    // Another replica's request leaves a mark in this replica's log.
+    let outputs = &mut Vec::new();
+    let node = cluster.nodes.get_mut(&NODE).unwrap();
+    node.replicas
+        .work_on(META_SHARD, &mut node.environment.context(outputs), |replica, _| replica.request_checkpoint());
+    cluster.run_ticks(20);
+    assert!(cluster.nodes[&NODE].replicas.get(META_SHARD).unwrap().log_bytes() > 0);
+
+    ask_for_checkpoint(&mut cluster);
+    assert_eq!(cluster.nodes[&NODE].replicas.get(META_SHARD).unwrap().log_bytes(), 0);
 }
 
 #[test]
