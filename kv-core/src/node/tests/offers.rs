@@ -3,6 +3,10 @@
 use super::*;
 use crate::{
     checkpoint::job::{FileDescription, Manifest},
+    model::{
+        shard_map::CheckedMap,
+        types::{RECOVERY_BUMP, TERM_BUMP},
+    },
     turn::{
         io::Notice,
         message::{RaftMessage, SnapshotMark},
@@ -156,4 +160,23 @@ fn a_snapshot_contradicted_during_its_transfer_quarantines_the_replica() {
     let outputs = run_turn(&mut cluster, follower, Input::Checkpoint(Box::new(verified)));
     assert!(quarantined(&outputs).is_some(), "{outputs:?}");
     assert!(ends_stream(&outputs, false), "{outputs:?}");
+}
+
+#[test]
+fn the_highest_accepted_term_grows_with_the_number_of_recoveries() {
+    for (recoveries, refused) in [(0, vec![MessageRefusal::OutOfRange]), (300, Vec::new())] {
+        let mut cluster = Cluster::start(3, 1, &Settings::default());
+        let leader = cluster.leader(ShardId(1));
+        let follower = NodeId(leader.0 % 3 + 1);
+        let environment = &mut cluster.nodes.get_mut(&follower).unwrap().environment;
+        let mut map = environment.map.map().clone();
+        map.shards.iter_mut().for_each(|row| row.epoch.0 += recoveries * RECOVERY_BUMP);
+        environment.map = CheckedMap::new(map).unwrap();
+
+        let term = Term(300 * TERM_BUMP);
+        let offer = offer(&cluster, leader, follower, LogIndex(100), term, term);
+        cluster.push_input(follower, offer);
+        cluster.round();
+        assert_eq!(cluster.hooks.refused, refused, "{recoveries} recoveries");
+    }
 }
