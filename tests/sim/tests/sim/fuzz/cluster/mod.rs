@@ -370,6 +370,8 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
 fn a_lagging_follower_waits_for_committed_writes_before_a_read() {
     for lie in [false, true] {
         let (mut cluster, spared) = SparedShard::begin(12);
+        // The follower's first probe, right after its start, must be too old for the read.
+        cluster.tick(25);
         let shard = spared.unwrap().shard;
         let leader = cluster.leader(shard, &HONEST).unwrap();
         let behind = HONEST.into_iter().find(|node| *node != leader).unwrap();
