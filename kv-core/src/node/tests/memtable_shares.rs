@@ -72,9 +72,9 @@ fn evenly_loaded_shards_take_checkpoints_before_their_logs_reach_the_nodes_limit
         let mut cluster = Cluster::start(1, shards, &settings);
         for shard in (1..=shards.into()).cycle().take(600) {
             fill(&mut cluster, ShardId(shard), 4 * KIB);
-            cluster.run_ticks(1);
+            let unconfirmed: usize = cluster.nodes[&NODE].replicas.iter().map(Replica::unconfirmed_bytes).sum();
+            assert!(unconfirmed < 450 * KIB, "{unconfirmed} bytes in {shards} shards");
         }
-        assert_eq!(cluster.nodes[&NODE].status().delayed_writes, 0, "{shards} shards");
     }
 }
 
@@ -120,7 +120,9 @@ fn an_idle_meta_shard_stops_taking_checkpoints_for_the_wal_once_they_cover_its_l
     cluster.run_ticks(20);
     assert!(cluster.nodes[&NODE].replicas.get(META_SHARD).unwrap().log_bytes() > 0);
 
+    let before = checkpoint(&cluster, META_SHARD);
     ask_for_checkpoint(&mut cluster);
+    assert_eq!(checkpoint(&cluster, META_SHARD), before);
     assert_eq!(cluster.nodes[&NODE].replicas.get(META_SHARD).unwrap().log_bytes(), 0);
 }
 
