@@ -283,7 +283,7 @@ fn the_page_on_the_command_line_shows_real_output() {
     assert_eq!(status["nodes"][1]["standing"], "draining");
     assert_eq!(status["shards"][1]["under_way"], "shard 1: 62 % sent to node 4");
     let nodes = json(&kv(&cluster, &["node", "list", "-o", "json"]));
-    assert_eq!((&nodes["level"], &nodes["nodes"][1]["standing"]), (&6.into(), &"draining".into()));
+    assert_eq!((&nodes["level"], &nodes["nodes"][1]["standing"]), (&7.into(), &"draining".into()));
     let shards = json(&kv(&cluster, &["shard", "list", "-o", "json"]));
     assert_eq!(shards["shards"][1]["planned_nodes"], serde_json::json!([1, 4, 3]));
     let expired_wait = run_documented(&cluster, &["node", "drain", "2", "--wait", "2"]);
