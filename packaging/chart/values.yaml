@@ -1,4 +1,5 @@
 # The chart refuses unknown values. A release name can have 52 characters; above 44, the CronJobs' names are shortened.
+# To clear a value, make it empty, as in `--set clusterId=`. With `--reuse-values`, Helm ignores `null`.
 # A drain of machines evicts one pod at a time.
 
 # Required: the image with its tag, where you have pushed it.

@@ -165,6 +165,20 @@ def test_jobs_bring_deleted_keys_back() -> None:
         assert kv("get hello") == "world"
 
 
+def test_the_manual_clears_values_that_an_upgrade_reuses() -> None:
+    upgrade = "helm upgrade kv packaging/chart --reuse-values"
+    (clear_options,) = (command for _, command in documented("Restore with a job") if command.startswith(upgrade))
+    with api_server():
+        run(f"helm install kv packaging/chart --set image={IMAGE},backup.url=s3://bucket/kv")
+        plain = run("helm get manifest kv")
+        run(f"{upgrade} --set 'clusterId=5d1c,backup.restoreOptions={{--at,5d1c}}'")
+        assert run("helm get manifest kv").count("5d1c") == 2
+
+        run(clear_options)
+        run(f"{upgrade} --set clusterId=")
+        assert run("helm get manifest kv") == plain
+
+
 def failed_pods(job: str) -> int:
     return int(run(f"kubectl get job {job} -o jsonpath={{.status.failed}}") or 0)
 
