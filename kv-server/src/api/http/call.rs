@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::http::request::Parts;
+use axum::http::{HeaderValue, request::Parts};
 use kv_core::error::Error;
 use kv_proto::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
 
@@ -22,5 +22,12 @@ impl Call<'_> {
     /// Returns the timeout for each cluster operation, from the `timeout` query parameter or the default.
     pub(super) fn timeout(&self) -> Result<Duration, Error> {
         Ok(self.query.duration("timeout", DEADLINE_MAX)?.unwrap_or(DEADLINE_DEFAULT))
+    }
+
+    /// Returns the request's idempotency key. HTTP libraries resend a POST that has one, assuming that the server
+    /// deduplicates it. Go does so for both spellings of the header.
+    pub(super) fn idempotency_key(&self) -> Option<&[u8]> {
+        let headers = &self.head.headers;
+        headers.get("idempotency-key").or_else(|| headers.get("x-idempotency-key")).map(HeaderValue::as_bytes)
     }
 }

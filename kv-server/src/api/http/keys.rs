@@ -144,9 +144,6 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
 
     let ttl_ms = call.query.read("ttl", ttl_millis)?;
     let keep_ttl = call.query.switch("keep_ttl")?;
-    if ttl_ms.is_some() && keep_ttl {
-        return Err(Problem::invalid("the request has both `ttl` and `keep_ttl`; leave one out"));
-    }
 
     let put_at = |revision: Option<u64>| {
         let put = v1::PutRequest {
@@ -235,8 +232,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
         return Err(Problem::invalid("an increment takes no condition; leave If-Match and If-None-Match out"));
     }
 
-    // HTTP libraries retry a POST that has this header, assuming that the server deduplicates it.
-    if call.head.headers.contains_key("idempotency-key") {
+    if call.idempotency_key().is_some() {
         return Err(Problem::invalid(
             "Idempotency-Key does not keep an increment from counting twice; leave the header out, or increment in a \
              transaction that `require`s a key with your id to be absent and `put`s that key",

@@ -167,7 +167,7 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
 /// HTTP libraries may generate the header themselves, so it is hashed instead of rejected if it is too long for an id.
 fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
     call.query.bytes("id").or_else(|| {
-        let header = call.head.headers.get("idempotency-key").filter(|header| !header.is_empty())?.as_bytes();
+        let header = call.idempotency_key().filter(|header| !header.is_empty())?;
         let hash = || ring::digest::digest(&ring::digest::SHA256, header).as_ref().to_vec();
         Some(if header.len() > ID_BYTES_MAX { hash() } else { header.to_vec() }.into())
     })

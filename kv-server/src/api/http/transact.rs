@@ -41,7 +41,9 @@ pub(super) async fn answer(call: Call<'_>, body: Bytes) -> Result<Response, Prob
     // The port accounts for the body's size only once, so keep only the parsed copy.
     let mut fields = json_body::object(&body)?;
     drop(body);
-    check_idempotency(&call.head.headers, &fields)?;
+    if call.idempotency_key().is_some() {
+        check_idempotency(&fields)?;
+    }
     quote_numbers(&mut fields);
 
     let client = call.gateway.client(call.caller.clone(), call.timeout()?);
@@ -64,7 +66,7 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
 /// Rejects a write transaction that has an `Idempotency-Key` header but no preconditions in its `require` list. HTTP
 /// libraries retry requests that have this header, and only a precondition can keep a transaction from being applied
 /// twice. Increments and publishes add up if repeated, so their precondition must be on a key that is written.
-fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result<(), Problem> {
+fn check_idempotency(fields: &Map<String, Value>) -> Result<(), Problem> {
     let steps = |list: &str| fields.get(list).and_then(Value::as_array).into_iter().flatten();
     let has = |list: &str| steps(list).next().is_some();
     let keys = |list: &str| steps(list).filter_map(|step| step.get("key").or(step.get("key64"))?.as_str());
@@ -74,7 +76,7 @@ fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result
     } else {
         !written.is_empty() && !has("require")
     };
-    if headers.contains_key("idempotency-key") && may_run_twice {
+    if may_run_twice {
         return Err(Problem::invalid(
             "Idempotency-Key does not keep a transaction from running twice; `require` that a key with your id is \
              absent and `put` that key, or leave the header out",
