@@ -10,7 +10,8 @@ use kv_core::{
 
 use super::error::Result;
 
-/// A range of keys in byte order. The bounds don't have to be existing keys.
+/// A range of keys in byte order. The bounds don't have to be existing keys. A call fails with `Invalid` if its range
+/// starts after its end.
 ///
 /// ```
 /// use kv_client::Keys;
@@ -20,11 +21,19 @@ use super::error::Result;
 /// assert!(december.contains("order/2026-12-24"));
 /// assert!(!december.contains("order/2027"));
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Eq)]
 #[must_use]
 #[non_exhaustive]
 pub struct Keys {
-    range: KeyRange,
+    prefix: KeyRange,
+    /// The bounds are separate from the prefix, because bounds outside of the prefix are valid but swapped ones are not.
+    bounds: KeyRange,
+}
+
+impl PartialEq for Keys {
+    fn eq(&self, other: &Self) -> bool {
+        self.prefix.clone().and(self.bounds.clone()) == other.prefix.clone().and(other.bounds.clone())
+    }
 }
 
 impl Keys {
@@ -35,7 +44,7 @@ impl Keys {
 
     /// Returns the range of keys that start with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
-        Self { range: KeyRange::prefix(prefix.as_ref()) }
+        Self { prefix: KeyRange::prefix(prefix.as_ref()), ..Self::all() }
     }
 
     /// Returns the range that contains only `key`.
@@ -50,27 +59,28 @@ impl Keys {
 
     /// Narrows the range to keys greater than or equal to `first`. To convert a Rust range, use [`Keys::range`].
     pub fn from(self, first: impl AsRef<[u8]>) -> Self {
-        Self { range: self.range.and(Self::range(first..).range) }
+        Self { bounds: self.bounds.and(Self::range(first..).bounds), ..self }
     }
 
     /// Narrows the range to keys less than `end`.
     pub fn to(self, end: impl AsRef<[u8]>) -> Self {
-        Self { range: self.range.and(Self::range(..end).range) }
+        Self { bounds: self.bounds.and(Self::range(..end).bounds), ..self }
     }
 
     /// Returns whether the range contains `key`.
     #[must_use]
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
-        self.range.contains(key.as_ref())
+        self.prefix.contains(key.as_ref()) && self.bounds.contains(key.as_ref())
     }
 
     /// Validates the bounds and returns the underlying `KeyRange`.
     pub(crate) fn checked(self) -> Result<KeyRange> {
-        if self.range.is_single() {
-            Key::new(self.range.from.clone())?;
+        let range = self.prefix.narrow(self.bounds)?;
+        if range.is_single() {
+            Key::new(range.from.clone())?;
         }
-        self.range.check()?;
-        Ok(self.range)
+        range.check()?;
+        Ok(range)
     }
 
     fn between<K: AsRef<[u8]>>(start: Bound<K>, end: Bound<K>) -> Self {
@@ -84,7 +94,7 @@ impl Keys {
             Bound::Excluded(key) => Some(Bytes::copy_from_slice(key.as_ref())),
             Bound::Unbounded => None,
         };
-        Self { range: KeyRange { from, to } }
+        Self { bounds: KeyRange { from, to }, ..Self::all() }
     }
 }
 

@@ -41,6 +41,20 @@ impl KeyRange {
         Self { from: self.from.max(other.from), to: self.to.into_iter().chain(other.to).min() }
     }
 
+    /// Narrows this range to the `bounds` that a request gives. Bounds that lie outside of this range select no keys.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if the bounds are swapped, which is a common mistake with reverse scans.
+    pub fn narrow(self, bounds: Self) -> Result<Self, Error> {
+        if bounds.to.as_ref().is_some_and(|to| *to < bounds.from) {
+            return Err(Error::invalid(
+                "the range starts after its end; the start is always the lower bound, also in reverse, so swap them",
+            ));
+        }
+        let Self { from, to } = self.and(bounds);
+        Ok(Self { to: to.map(|to| to.max(from.clone())), from })
+    }
+
     /// Returns the part of this range that a scan visits after `key`: the greater keys, or the smaller keys if
     /// `reverse` is set.
     #[must_use]

@@ -26,7 +26,7 @@ pub fn range_to_wire(range: &KeyRange) -> v1::KeyRange {
 pub fn range_from_wire(range: Option<v1::KeyRange>) -> Result<KeyRange, Error> {
     let v1::KeyRange { prefix, from, to } = range.unwrap_or_default();
     let to = Some(bound_from_wire(to)?).filter(|to| !to.is_empty());
-    Ok(KeyRange { from: bound_from_wire(from)?, to }.and(KeyRange::prefix(&bound_from_wire(prefix)?)))
+    KeyRange::prefix(&bound_from_wire(prefix)?).narrow(KeyRange { from: bound_from_wire(from)?, to })
 }
 
 /// Validates the length of a key range bound and returns a copy of the bound. Bounds can be long-lived, and copying

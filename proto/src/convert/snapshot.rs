@@ -53,8 +53,8 @@ fn operation(id: String, action: Action) -> Operation {
 
 fn any_range_to_wire(range: &KeyRange) -> v1::KeyRange {
     // An empty upper bound would mean unbounded on the wire. Send a single zero byte instead, since no key sorts below
-    // that either.
-    let to = range.to.clone().map(|to| to.max(Bytes::from_static(&[0])));
+    // that either. An upper bound below the lower one would be rejected.
+    let to = range.to.clone().map(|to| to.max(Bytes::from_static(&[0])).max(range.from.clone()));
     range_to_wire(&KeyRange { from: range.from.clone(), to })
 }
 

@@ -26,15 +26,12 @@ impl Range {
     /// Returns the key range that the options select.
     ///
     /// # Errors
-    /// Fails if `--to` is empty, or if `--from` is greater than `--to`, which is a common mistake with reverse scans.
+    /// Fails if `--to` is empty.
     pub fn keys(&self) -> std::result::Result<Keys, String> {
         let [prefix, from, to] =
             [&self.prefix, &self.from, &self.to].map(|is| is.as_ref().map(|is| is.as_encoded_bytes()));
         if to.is_some_and(|to| to.is_empty()) {
             return Err("--to is empty, and no key is below that; leave it out to go to the end".to_owned());
-        }
-        if from.zip(to).is_some_and(|(from, to)| from > to) {
-            return Err("--from is above --to; --from is always the lower bound, so swap them".to_owned());
         }
         let mut keys = Keys::prefix(prefix.unwrap_or_default());
         if let Some(from) = from {
@@ -155,13 +152,7 @@ impl Incr {
     /// # Errors
     /// Returns any error from [`Client::increment`].
     pub async fn run(&self, client: &Client) -> Result<i64> {
-        let mut increment = client.increment(self.key.as_encoded_bytes(), self.by);
-        if let Some(minimum) = self.at_least {
-            increment = increment.at_least(minimum);
-        }
-        if let Some(maximum) = self.at_most {
-            increment = increment.at_most(maximum);
-        }
+        let mut increment = client.increment(self.key.as_encoded_bytes(), self.by).bounds(self.at_least, self.at_most);
         if let Some(ttl) = self.ttl {
             increment = increment.ttl(ttl);
         }

@@ -189,7 +189,7 @@ impl Caller {
     pub(super) fn readable_range(&self, params: &mut Params) -> Result<Keys> {
         let prefix = params.bytes("prefix")?.unwrap_or_default();
         let bounds = KeyRange { from: params.bytes("from")?.unwrap_or_default(), to: params.bytes("to")? };
-        let range = KeyRange::prefix(&prefix).and(bounds);
+        let range = KeyRange::prefix(&prefix).narrow(bounds).map_err(kv_client::Error::from)?;
         if !self.rights.may_read(&range) {
             return Err(Failure::denied("the range is not within one prefix of the ticket's right `read`; narrow it"));
         }
