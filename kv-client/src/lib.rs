@@ -109,12 +109,12 @@ pub use admin::{
     ClusterDetail, ClusterId, ClusterStatus, Epoch, Followed, LogIndex, MapVersion, NodeDetail, NodeReport, NodeStatus,
     ProcessUsage, ReplicaReport, ReplicaStatus, Role, ShardStatus, Term,
 };
-#[doc(hidden)] // Only for kv-server.
-pub use api::backend::Relay;
 #[cfg(feature = "blocking")]
 pub use api::blocking;
 #[cfg(feature = "json")]
 pub use api::json;
+#[doc(hidden)] // Only for kv-server.
+pub use api::{backend::Relay, records};
 pub use api::{
     builder::{ClientBuilder, ENDPOINTS_MAX},
     client::Client,
@@ -147,6 +147,8 @@ pub use api::{
 pub use bytes::Bytes;
 pub use kv_core::totals::Totals;
 pub use kv_core::types::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+#[doc(hidden)] // Only for the front ends in this repository.
+pub use model::step::Step;
 pub use model::{
     error::{Error, ErrorKind, Outcome, Result},
     key_path::{KeyPart, KeyPath},

@@ -91,17 +91,6 @@ function keyText({ key, key64 = "" }) {
 }
 
 /**
- * Returns why the editor must not change a key that is part of a topic or a blob, or `undefined` for any other key.
- * @param {string} key
- */
-function refusal(key) {
-  const topic = key.match(/^topics\/([\w.-]+)\/(?:settings$|\{\1\/\d+\})/)?.[1];
-  if (topic) return `This key is part of a topic, and changing it would corrupt the topic. To delete the topic, run: kv topic delete ${topic}`;
-  const bucket = key.match(/^blobs\/([\w.-]+)\/[ocut]\//)?.[1];
-  if (bucket) return `This key is part of a blob, and changing it would corrupt the blob. To delete a blob, run: kv blob rm ${bucket}/NAME`;
-}
-
-/**
  * Shows the result of a write at the top of the page, where it stays on every screen until it is dismissed. A success
  * also disappears with the next result.
  * @param {string} text
@@ -298,9 +287,6 @@ function startEditor(ask) {
    * @param {Entry} [entry]
    */
   async function write(method, entry) {
-    const refused = refusal(form.key.value);
-    if (refused) return void (form.told.value = refused);
-
     const opening = openings;
     const action = `${method === "PUT" ? "Saving" : "Deleting"} ${form.key.value}`;
     form.told.value = `${action}…`;
@@ -335,7 +321,7 @@ function startEditor(ask) {
    */
   function load(entry) {
     const mayWrite = !entry || Boolean(permissions?.some((one) => one.writable && keyText(entry).startsWith(one.prefix)));
-    const refused = entry && form.save && (mayWrite ? refusal(keyText(entry)) : "You may not change this key.");
+    const refused = form.save && !mayWrite ? "You may not change this key." : undefined;
     original = form.value.value = isText(entry) ? (entry?.value ?? "") : shown(entry?.value, entry?.value64);
     const note = refused ?? (isText(entry) ? "" : "The page can't edit these bytes.");
     form.told.value = entry ? `Revision ${entry.revision}${note && `. ${note}`}` : "";

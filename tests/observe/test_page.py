@@ -190,20 +190,13 @@ def test_the_editor_does_not_change_the_keys_of_topics_and_blobs(page: Page, tmp
         cluster.kv("publish", "jobs", "job")
         (tmp_path / "film").write_text("film")
         cluster.kv("blob", "put", "films/trailer", str(tmp_path / "film"))
-        cluster.kv("put", b"topics/jobs/{jobs/0}i/\xff", "")
         cluster.kv("put", "topics/of/an/application", "first")
         page.goto(cluster.url(1) + "/#keys")
-        for key, advice in [
-            ("topics/jobs/settings", "kv topic delete jobs"),
-            ("topics/jobs/{jobs/0}head", "kv topic delete jobs"),
-            ("base64:", "kv topic delete jobs"),
-            ("blobs/films/o/trailer", "kv blob rm films/"),
-            ("blobs/films/c/", "kv blob rm films/"),
-        ]:
+        for key in ["topics/jobs/settings", "topics/jobs/{jobs/0}head", "blobs/films/o/trailer", "blobs/films/c/"]:
             page.get_by_role("button", name=key).click()
-            expect(page.locator("output")).to_contain_text(advice)
-            expect(page.get_by_role("button", name="Save")).to_be_disabled()
-            expect(page.get_by_role("button", name="Delete")).to_be_disabled()
+            page.once("dialog", lambda dialog: dialog.accept())
+            page.get_by_role("button", name="Delete").click()
+            expect(page.locator("output")).to_contain_text("is part of a topic or blob")
             page.keyboard.press("Escape")
 
         page.get_by_text("New key").click()

@@ -132,13 +132,6 @@ pub(crate) fn condition(if_absent: bool, if_revision: Option<Unsigned>) -> Resul
     }
 }
 
-pub(crate) fn check_one_ttl(ttl: Option<Time>, keep_ttl: bool) -> Result<(), Error> {
-    if keep_ttl && ttl.is_some() {
-        return Err(Error::invalid("ttl and keep_ttl are mutually exclusive; give only one"));
-    }
-    Ok(())
-}
-
 /// Copies the items of a Python list, and returns them with their total size in bytes. Fails as soon as the total
 /// exceeds `ARGUMENT_BYTES_MAX`, because even a small list can reference the same large value many times.
 pub(crate) fn items_of<'py, T: FromPyObjectOwned<'py>>(

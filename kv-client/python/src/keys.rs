@@ -7,9 +7,7 @@ use kv_client::{Change, Fate, LogIndex, Outcome, Previous, ShardId, Term, Token}
 use pyo3::{prelude::*, types::PyList};
 
 use crate::{
-    arguments::{
-        BuilderExt, Consistency, Durability, Key, Signed, Time, Unsigned, Value, check_one_ttl, condition, items_of,
-    },
+    arguments::{BuilderExt, Consistency, Durability, Key, Signed, Time, Unsigned, Value, condition, items_of},
     client::Client,
     errors::{Error, Result},
     locks::Guard,
@@ -73,13 +71,11 @@ pub(crate) fn put(
     durability: Option<Durability>,
     timeout: Option<Time>,
 ) -> Result<Call> {
-    check_one_ttl(ttl, keep_ttl)?;
     let bytes = key.0.len() + value.0.len();
     let put = client
         .get()?
         .put(key.0, value.0)
-        .with(ttl, |put, ttl| put.ttl(ttl.0))
-        .when(keep_ttl, |put| put.keep_ttl())
+        .lifetime(ttl.map(|ttl| ttl.0), keep_ttl)
         .with(condition(if_absent, if_revision)?, Change::if_revision)
         .when(return_previous, Change::return_previous);
     Ok(write(client, bytes, fenced(put, fence)?, durability, timeout))
@@ -133,8 +129,7 @@ pub(crate) fn increment(
     let increment = client
         .get()?
         .increment(&key.0, by.0)
-        .with(at_least, |increment, minimum| increment.at_least(minimum.0))
-        .with(at_most, |increment, maximum| increment.at_most(maximum.0))
+        .bounds(at_least.map(|minimum| minimum.0), at_most.map(|maximum| maximum.0))
         .with(ttl, |increment, ttl| increment.ttl(ttl.0))
         .with(timeout, |increment, timeout| increment.deadline(timeout.0));
     Ok(Call::with_bytes(key.0.len(), async { Ok(increment.await?) }))

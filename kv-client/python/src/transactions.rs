@@ -1,12 +1,9 @@
 //! Python bindings for transactions: individual steps, and interactive transactions driven by a Python function.
 
-use std::{
-    ops::RangeInclusive,
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kv_client::{Revision, Transaction, Txn};
+use kv_client::{Transaction, Txn};
 use pyo3::{prelude::*, types::PyList};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -14,7 +11,7 @@ use tokio::{
 };
 
 use crate::{
-    arguments::{BuilderExt, Key, Signed, Text, Time, Unsigned, Value, check_one_ttl},
+    arguments::{BuilderExt, Key, Signed, Text, Time, Unsigned, Value},
     client::Client,
     deliveries::Delivery,
     errors::{Error, Result},
@@ -25,18 +22,18 @@ use crate::{
     waiter::Call,
 };
 
-/// One operation in a transaction, such as a get or a put, with validated arguments. It is only ever used on Python
-/// threads.
+/// One operation in a transaction, such as a get or a put, which is only ever used on Python threads.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Step(Action);
 
 enum Action {
-    Require(Bytes, Revision),
-    Get(Bytes),
-    Put { key: Bytes, value: Bytes, ttl: Option<Time>, keeps_ttl: bool },
-    Delete(Bytes),
-    Increment { key: Bytes, by: i64, bounds: RangeInclusive<i64> },
-    Publish { topic: String, key: Bytes, value: Bytes },
+    /// An operation on a key. If it is invalid, the transaction that gets it fails with its error.
+    OnKey(kv_client::Result<kv_client::Step>),
+    Publish {
+        topic: String,
+        key: Bytes,
+        value: Bytes,
+    },
     Ack(Py<Delivery>),
     Fence(Py<Guard>),
 }
@@ -45,29 +42,28 @@ enum Action {
 impl Step {
     #[staticmethod]
     fn require(key: Key, revision: Unsigned) -> Self {
-        Self(Action::Require(key.0, revision.revision()))
+        Self(Action::OnKey(kv_client::Step::require(&key.0, revision.revision())))
     }
 
     #[staticmethod]
     fn get(key: Key) -> Self {
-        Self(Action::Get(key.0))
+        Self(Action::OnKey(kv_client::Step::get(&key.0)))
     }
 
     #[staticmethod]
-    fn put(key: Key, value: Value, ttl: Option<Time>, keep_ttl: bool) -> Result<Self> {
-        check_one_ttl(ttl, keep_ttl)?;
-        Ok(Self(Action::Put { key: key.0, value: value.0, ttl, keeps_ttl: keep_ttl }))
+    fn put(key: Key, value: Value, ttl: Option<Time>, keep_ttl: bool) -> Self {
+        Self(Action::OnKey(kv_client::Step::put(&key.0, value.0, ttl.map(|ttl| ttl.0), keep_ttl)))
     }
 
     #[staticmethod]
     fn delete(key: Key) -> Self {
-        Self(Action::Delete(key.0))
+        Self(Action::OnKey(kv_client::Step::delete(&key.0)))
     }
 
     #[staticmethod]
     fn increment(key: Key, by: Signed, at_least: Option<Signed>, at_most: Option<Signed>) -> Self {
-        let bounds = at_least.map_or(i64::MIN, |minimum| minimum.0)..=at_most.map_or(i64::MAX, |maximum| maximum.0);
-        Self(Action::Increment { key: key.0, by: by.0, bounds })
+        let [at_least, at_most] = [at_least, at_most].map(|bound| bound.map(|bound| bound.0));
+        Self(Action::OnKey(kv_client::Step::increment(&key.0, by.0, at_least, at_most)))
     }
 
     #[staticmethod]
@@ -89,20 +85,15 @@ impl Step {
 impl Action {
     fn bytes(&self) -> usize {
         match self {
-            Self::Put { key, value, .. } | Self::Publish { key, value, .. } => key.len() + value.len(),
+            Self::OnKey(Ok(step)) => step.bytes(),
+            Self::Publish { key, value, .. } => key.len() + value.len(),
             _ => 0,
         }
     }
 
     fn add_to(&self, transaction: Transaction, client: &Client) -> Result<Transaction> {
         Ok(match self {
-            Self::Require(key, revision) => transaction.require(key, *revision),
-            Self::Get(key) => transaction.get(key),
-            Self::Put { key, value, ttl: Some(ttl), .. } => transaction.put_with_ttl(key, value.clone(), ttl.0),
-            Self::Put { key, value, keeps_ttl: true, .. } => transaction.put_keeping_ttl(key, value.clone()),
-            Self::Put { key, value, .. } => transaction.put(key, value.clone()),
-            Self::Delete(key) => transaction.delete(key),
-            Self::Increment { key, by, bounds } => transaction.increment_within(key, *by, bounds.clone()),
+            Self::OnKey(step) => transaction.step(step.clone()),
             Self::Publish { topic, key, value } => {
                 transaction.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone())
             }
@@ -113,14 +104,7 @@ impl Action {
 
     fn add_to_run(&self, txn: &Txn, client: &Client) -> Result<()> {
         match self {
-            Self::Require(..) | Self::Get(_) => {
-                return Err(Error::invalid("a transaction function must read its keys with `get`"));
-            }
-            Self::Put { key, value, ttl: Some(ttl), .. } => txn.put_with_ttl(key, value.clone(), ttl.0),
-            Self::Put { key, value, keeps_ttl: true, .. } => txn.put_keeping_ttl(key, value.clone()),
-            Self::Put { key, value, .. } => txn.put(key, value.clone()),
-            Self::Delete(key) => txn.delete(key),
-            Self::Increment { key, by, bounds } => txn.increment_within(key, *by, bounds.clone()),
+            Self::OnKey(step) => txn.step(step.clone()),
             Self::Publish { topic, key, value } => {
                 txn.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone());
             }

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either};
 use kv_core::{error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, watch::WatchToken};
 use kv_proto::v1;
@@ -19,8 +20,10 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
+    client::Client,
     near_cache::{self, NearCaches},
     operations::contention::queues::KeyQueues,
+    records,
     releases::Releases,
 };
 use crate::{
@@ -134,6 +137,8 @@ pub(crate) struct Backend {
     /// The distributed locks that guard this backend's operations. If a cluster restore invalidates the fencing token
     /// of one of these locks, the operations fail. Empty for the backend of a [`Client`](crate::Client).
     claims: Vec<Arc<Claim>>,
+    /// Whether writes may change the [records] of topics and blobs. This is only set for the code that maintains them.
+    pub(super) has_record_access: bool,
 }
 
 // A panic in application code can't leave the client inconsistent, because no application code runs while the client
@@ -243,13 +248,13 @@ impl Backend {
 
     fn new(store: Store, settings: Settings) -> Self {
         let shared = Shared { store, settings, releases: Arc::default(), key_queues: KeyQueues::default() };
-        Self { shared: Arc::new(shared), claims: Vec::new() }
+        Self { shared: Arc::new(shared), claims: Vec::new(), has_record_access: false }
     }
 
     /// Returns a clone of this backend that is tied to the given distributed locks. Its operations fail if a cluster
     /// restore has invalidated the fencing token of any of these locks.
     pub(super) fn with_claims(&self, claims: &[Arc<Claim>]) -> Self {
-        Self { shared: self.shared.clone(), claims: claims.to_vec() }
+        Self { shared: self.shared.clone(), claims: claims.to_vec(), has_record_access: self.has_record_access }
     }
 
     pub(super) fn releases(&self) -> &Arc<Releases> {
@@ -303,6 +308,12 @@ impl Backend {
 
     /// Executes an operation. The operation may start before the returned future is first polled.
     pub(super) fn run(&self, operation: Operation, deadline: Option<Duration>) -> impl Future<Output = Result<Answer>> {
+        let unchecked =
+            if self.has_record_access { Vec::new() } else { records::keys_to_check(operation.write_need()) };
+        if !unchecked.is_empty() {
+            return Either::Right(self.check_and_run(unchecked, operation, self.call_deadline(deadline)));
+        }
+
         let span = span(|| operation.name());
         if span.is_disabled()
             && let Store::Cluster(lazy) = &self.shared.store
@@ -322,6 +333,15 @@ impl Backend {
             Box::pin(traced(span, name, outcome, self.run_in_store(operation, deadline)))
         };
         Either::Right(call)
+    }
+
+    /// Executes a write, unless one of `keys` is a record of a topic or blob.
+    fn check_and_run(&self, keys: Vec<Bytes>, write: Operation, deadline: Instant) -> BoxFuture<'_, Result<Answer>> {
+        let client = Client { backend: Self { has_record_access: true, ..self.clone() } };
+        Box::pin(async move {
+            records::check_writes(&client, &keys, deadline).await?;
+            client.backend.run(write, Some(deadline.saturating_duration_since(Instant::now()))).await
+        })
     }
 
     async fn run_in_store(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {

@@ -10,6 +10,7 @@ pub(crate) mod client;
 pub mod json;
 pub(crate) mod near_cache;
 pub(crate) mod operations;
+pub mod records;
 pub(crate) mod registration;
 mod releases;
 pub mod topics;

@@ -14,11 +14,12 @@ use futures_util::{StreamExt, TryStreamExt, future::BoxFuture};
 
 use super::{
     Blob, Bucket, OnProgress, PIECE_BYTES, is_conflict,
-    layout::{Registration, Stage, UploadId},
+    layout::{Registration, Stage},
 };
 use crate::{
     api::operations::transaction::Transaction,
     model::{
+        blob::UploadId,
         error::{Error, ErrorKind, Result},
         keys::Keys,
         types::{Durability, KeyEntry, Revision},

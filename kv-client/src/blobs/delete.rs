@@ -1,6 +1,6 @@
 //! Deletes blobs.
 
-use super::{Bucket, layout::UploadId};
+use super::{Bucket, UploadId};
 use crate::{
     api::operations::{Call, transaction::Transaction},
     model::{

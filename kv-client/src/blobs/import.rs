@@ -17,13 +17,11 @@ use futures_util::{StreamExt, TryStreamExt, future::ready, stream};
 use ring::digest::{SHA256, digest};
 use tokio::sync::OnceCell;
 
-use super::{
-    BLOBS, Blob, Bucket, CONCURRENT_PIECES_MAX, PIECE_BYTES, is_blob_name, is_bucket_name, is_conflict,
-    layout::{UploadId, decode_manifest},
-};
+use super::{Bucket, CONCURRENT_PIECES_MAX, PIECE_BYTES, is_conflict};
 use crate::{
     api::operations::transaction::Transaction,
     model::{
+        blob::{Blob, BlobKey, UploadId},
         error::Result,
         keys::Keys,
         poison::lock,
@@ -37,35 +35,6 @@ const CONCURRENT_COMMITS_MAX: usize = 16;
 pub(crate) const MISSING_PIECES: &str = "pieces of it are missing";
 /// The reason that is reported for skipping a blob that another client wrote or deleted during the import.
 const CHANGED: &str = "a client changed it in the meantime";
-
-/// The kind of record that a key in a blob bucket holds.
-pub(crate) enum BlobKey {
-    Manifest(Blob),
-    Piece(UploadId, u64),
-    Registration(UploadId),
-    Timer(UploadId),
-}
-
-impl BlobKey {
-    /// Classifies an entry as a blob record, and returns its bucket name and kind. Returns `None` for any other entry,
-    /// since applications may store their own keys under `blobs/`.
-    pub(crate) fn of<'a>(key: &'a [u8], value: &Bytes) -> Option<(&'a str, Self)> {
-        let (bucket, rest) = str::from_utf8(key.strip_prefix(BLOBS.as_bytes())?).ok()?.split_once('/')?;
-        let role = match rest.split_once('/').filter(|_| is_bucket_name(bucket))? {
-            ("o", name) if is_blob_name(name) => Self::Manifest(decode_manifest(name, value.clone(), Revision(0))?),
-            ("c", piece) => {
-                let (upload, digits) = piece.split_once('/')?;
-                // Accept only the canonical form, so that a key ending in `01` or `+1` can't overwrite piece 1.
-                let number = digits.parse().ok().filter(|number: &u64| number.to_string() == digits)?;
-                Self::Piece(UploadId::parse(upload)?, number)
-            }
-            ("u", upload) => Self::Registration(UploadId::parse(upload)?),
-            ("t", upload) => Self::Timer(UploadId::parse(upload)?),
-            _ => return None,
-        };
-        Some((bucket, role))
-    }
-}
 
 impl Blob {
     pub(crate) fn pieces(&self) -> u64 {
@@ -221,22 +190,5 @@ impl BucketImport {
             Err(error) if is_conflict(&error) => Ok(false),
             written => written.map(|_| true),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_that_no_client_writes_have_no_role() {
-        let manifest = Bytes::from([&[1][..], &[0; 64]].concat());
-        let has_role = |rest: String| BlobKey::of(format!("blobs/b/{rest}").as_bytes(), &manifest).is_some();
-
-        let names = [1_024, 1_025].map(|length| format!("o/{}", "n".repeat(length)));
-        assert_eq!(names.map(has_role), [true, false]);
-
-        let pieces = ["1", "01", "+1"].map(|number| format!("c/{}/{number}", UploadId(0)));
-        assert_eq!(pieces.map(has_role), [true, false, false]);
     }
 }

@@ -11,18 +11,15 @@
 //! first as the writer's lease, and later as the grace period for garbage. So deletion never depends on a client's
 //! clock.
 
-use std::{
-    fmt,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use kv_core::codec::{Reader, put_u64, put_u128};
 
-use super::{BLOBS, Blob, Bucket, is_blob_name};
+use super::Bucket;
 use crate::{
     api::operations::{get::Get, scan::Scan, transaction::Transaction},
     model::{
+        blob::{BLOBS, Blob, UploadId, VERSION, decode_manifest, is_blob_name},
         error::{Error, Result},
         keys::Keys,
         types::{Consistency, KeyEntry, Revision},
@@ -30,31 +27,9 @@ use crate::{
     },
 };
 
-const VERSION: u8 = 1;
 /// Duration of an upload's lease. The upload is considered abandoned if its writer does not renew the lease within this
 /// time.
 pub(super) const LEASE: Duration = Duration::from_secs(60);
-/// Maximum modification time of a blob, in Unix milliseconds: the end of the year 9999. Date libraries panic on later
-/// times.
-const MODIFIED_MILLIS_MAX: u64 = 253_402_300_799_999;
-
-/// The random id of a blob upload. It is part of the key of each of the upload's pieces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct UploadId(pub(super) u128);
-
-impl UploadId {
-    /// Parses an upload id as it appears in keys: exactly 32 lowercase hexadecimal digits.
-    pub(super) fn parse(digits: &str) -> Option<Self> {
-        u128::from_str_radix(digits, 16).ok().map(Self).filter(|upload| upload.to_string() == digits)
-    }
-}
-
-impl fmt::Display for UploadId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
 /// The state of a blob upload that is either still being written or awaiting garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -74,31 +49,6 @@ pub(super) struct Registration {
     pub(super) stage: Stage,
     pub(super) name: String,
     pub(super) revision: Revision,
-}
-
-impl Blob {
-    pub(super) fn manifest(&self) -> Vec<u8> {
-        let millis = self.modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let mut manifest = vec![VERSION];
-        put_u128(&mut manifest, self.upload.0);
-        put_u64(&mut manifest, self.size);
-        put_u64(&mut manifest, millis.min(MODIFIED_MILLIS_MAX.into()) as u64);
-        manifest.extend(self.sha256);
-        manifest
-    }
-}
-
-/// Decodes a blob's metadata from its manifest. Returns `None` if the manifest is malformed or has an unknown version.
-pub(super) fn decode_manifest(name: &str, manifest: Bytes, revision: Revision) -> Option<Blob> {
-    let mut reader = Reader::new(manifest);
-    reader.u8().ok().filter(|version| *version == VERSION)?;
-    let upload = UploadId(reader.u128().ok()?);
-    let size = reader.u64().ok()?;
-    let millis = reader.u64().ok().filter(|millis| *millis <= MODIFIED_MILLIS_MAX)?;
-    let sha256 = reader.rest()[..].try_into().ok()?;
-
-    let modified = UNIX_EPOCH + Duration::from_millis(millis);
-    Some(Blob { name: name.to_owned(), size, sha256, modified, revision, upload })
 }
 
 impl Bucket {

@@ -33,22 +33,19 @@ mod object_store;
 mod put;
 mod upload;
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryFutureExt, future::ready, stream::BoxStream};
 use tokio::time::{Instant, sleep};
 
 use self::layout::Stage;
-pub(crate) use self::layout::UploadId;
 pub use self::{
     collector::{Collect, Collected},
     delete::DeleteBlob,
     download::Download,
     put::PutBlob,
 };
+pub use crate::model::blob::{Blob, NAME_BYTES_MAX};
 use crate::{
     api::{
         client::Client,
@@ -58,6 +55,7 @@ use crate::{
         },
     },
     model::{
+        blob::{BUCKET_BYTES_MAX, UploadId, is_blob_name, is_bucket_name},
         error::{Error, ErrorKind, Outcome, Result, shown},
         keys::Keys,
         operation::ttl_of,
@@ -68,14 +66,8 @@ use crate::{
 /// Size in bytes of the pieces into which a blob is split for storage. The last piece may be smaller. This value is
 /// part of the storage format.
 pub const PIECE_BYTES: usize = 512 * 1024;
-/// Maximum length of a blob's name, in bytes. Longer names are rejected with `Invalid`.
-pub const NAME_BYTES_MAX: usize = 1_024;
 /// The default grace period before obsolete blob pieces are deleted. See [`Bucket::grace`].
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(15 * 60);
-/// The key prefix under which all blob buckets are stored.
-pub(crate) const BLOBS: &str = "blobs/";
-/// Maximum length of a bucket's name, in bytes. Longer names are rejected with `Invalid`.
-const BUCKET_BYTES_MAX: usize = 128;
 /// Maximum number of blob pieces that one upload or download transfers concurrently.
 const CONCURRENT_PIECES_MAX: usize = 16;
 /// Timeout for each request of a blob upload or download, as a multiple of the client's usual timeout. It is generous
@@ -86,7 +78,7 @@ impl Client {
     /// Returns a handle to the [blob](self) bucket with this name, which must consist of 1 to 128 letters, digits, `.`,
     /// `_` and `-`. Buckets don't need to be created before use.
     pub fn blobs(&self, bucket: impl AsRef<str>) -> Bucket {
-        Bucket { client: self.clone(), name: bucket.as_ref().into(), grace: GRACE_DEFAULT }
+        Bucket { client: self.with_record_access(), name: bucket.as_ref().into(), grace: GRACE_DEFAULT }
     }
 }
 
@@ -101,22 +93,6 @@ pub struct Bucket {
     client: Client,
     name: Arc<str>,
     grace: Duration,
-}
-
-/// The metadata of a stored blob.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blob {
-    /// The blob's name within its bucket.
-    pub name: String,
-    /// The blob's size in bytes.
-    pub size: u64,
-    /// The SHA-256 hash of the blob's contents.
-    pub sha256: [u8; 32],
-    /// When the blob was committed, according to the writer's clock.
-    pub modified: SystemTime,
-    /// The revision at which the blob was committed, for use in conditional writes and deletes.
-    pub revision: Revision,
-    pub(crate) upload: UploadId,
 }
 
 impl Bucket {
@@ -243,15 +219,6 @@ impl Bucket {
 
 /// A progress callback, which receives the amount of work completed so far.
 type OnProgress<'a> = Box<dyn FnMut(u64) + Send + 'a>;
-
-fn is_blob_name(name: &str) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len())
-}
-
-fn is_bucket_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=BUCKET_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
-}
 
 fn invalid(message: String) -> Error {
     Error::not_applied(ErrorKind::Invalid, message)

@@ -18,11 +18,12 @@ use tokio::{task::JoinHandle, time::sleep};
 
 use super::{
     Blob, Bucket, PIECE_BYTES, invalid, is_conflict,
-    layout::{LEASE, Stage, UploadId},
+    layout::{LEASE, Stage},
 };
 use crate::{
     api::operations::{Call, transaction::Transaction},
     model::{
+        blob::UploadId,
         error::{Error, ErrorKind, Outcome, Result},
         types::{Durability, Revision},
     },

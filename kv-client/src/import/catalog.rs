@@ -10,13 +10,16 @@ use super::{blob_left_out, topic_exists, topic_incomplete};
 use crate::{
     api::{
         client::Client,
-        topics::import::{TopicImport, TopicKey, TopicParts},
+        topics::{
+            import::{TopicImport, TopicParts},
+            record_key::TopicKey,
+        },
     },
-    blobs::{
-        BLOBS, Blob, UploadId,
-        import::{BlobKey, MISSING_PIECES},
+    blobs::import::MISSING_PIECES,
+    model::{
+        blob::{BLOBS, Blob, BlobKey, UploadId},
+        error::Result,
     },
-    model::error::Result,
 };
 
 /// Maximum number of concurrent blob lookups when comparing a backup with the cluster.

@@ -17,20 +17,22 @@ use std::{
 
 use bytes::Bytes;
 use kv_common::text::shown;
-use kv_core::topic::{Name, TOPICS};
+use kv_core::topic::Name;
 
 pub(crate) use self::catalog::{Catalog, Chosen};
+pub use crate::api::records::{is_part, may_have_parts};
 pub(crate) use crate::api::topics::import::{needed_level, with_new_topic_id};
 use crate::{
     api::{
         client::Client,
-        topics::import::{TopicImport, TopicImportOutcome, TopicKey},
+        topics::{
+            import::{TopicImport, TopicImportOutcome},
+            record_key::TopicKey,
+        },
     },
-    blobs::{
-        BLOBS,
-        import::{BlobKey, BucketImport},
-    },
+    blobs::import::BucketImport,
     model::{
+        blob::BlobKey,
         error::{self, Error, ErrorKind, Result},
         poison::lock,
         types::Durability,
@@ -44,16 +46,6 @@ pub(crate) const TICKETS: &[u8] = b"tickets/";
 /// an application's own keys under `tickets/`.
 pub fn is_ticket(key: &[u8]) -> bool {
     key.strip_prefix(TICKETS).is_some_and(|name| name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit))
-}
-
-/// Returns whether an entry belongs to a topic or a blob bucket.
-pub fn is_part(key: &[u8], value: &Bytes) -> bool {
-    TopicKey::of(key, value).is_some() || BlobKey::of(key, value).is_some()
-}
-
-/// Returns whether any key with this prefix could belong to a topic or a blob bucket.
-pub fn may_have_parts(prefix: &[u8]) -> bool {
-    [TOPICS, BLOBS].map(str::as_bytes).iter().any(|parts| parts.starts_with(prefix) || prefix.starts_with(parts))
 }
 
 /// The message for the topics and blobs of an import or restore that adds a prefix.

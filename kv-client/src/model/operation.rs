@@ -12,6 +12,7 @@ use kv_core::{
     scan::{Found, Page, PageRequest},
     topic::Wait,
     types::{Entry, Key, Token, Ttl},
+    users::Need,
     watch::{self, News, Start},
 };
 
@@ -91,6 +92,15 @@ impl Operation {
     /// Returns the outcome to report if the operation is cancelled and nothing is known about its attempts.
     pub(crate) fn outcome_if_cancelled(&self) -> Outcome {
         if matches!(self, Self::Write(_) | Self::Transact(_)) { Outcome::Unknown } else { Outcome::NotApplied }
+    }
+
+    /// Returns the permission that a write or transaction needs, or `Any` for all other operations.
+    pub(crate) fn write_need(&self) -> Need<'_> {
+        match self {
+            Self::Write(write) => Need::Write(write.key.as_bytes()),
+            Self::Transact(transaction) => Need::Transact(transaction),
+            _ => Need::Any,
+        }
     }
 
     /// Returns the key that determines the shard and session of a write or transaction, or `None` for all other

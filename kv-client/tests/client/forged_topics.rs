@@ -17,7 +17,7 @@ const HEAD: &str = "topics/t/{t/0}head";
 const MANY: u64 = 70_000;
 
 async fn start() -> (Client, Topic, Head) {
-    let client = MemoryKv::new().client();
+    let client = MemoryKv::new().client().with_record_access();
     let topic = client.topic("t");
     topic.create(TopicOptions::default()).await.unwrap();
 

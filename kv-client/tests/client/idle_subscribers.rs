@@ -28,7 +28,7 @@ async fn room(cluster: &Cluster) -> Topic {
 
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
     for entry in memory.scan_prefix("topics/").await.unwrap() {
-        client.put(entry.key, entry.value).await.unwrap();
+        client.with_record_access().put(entry.key, entry.value).await.unwrap();
     }
     client.topic("room")
 }

@@ -69,6 +69,15 @@ impl Client {
         Self { backend: Backend::relayed(relay, deadline) }
     }
 
+    /// Returns a clone whose writes may change the records of topics and blobs.
+    #[doc(hidden)] // Outside of this crate, only for tests that forge records.
+    #[must_use]
+    pub fn with_record_access(&self) -> Self {
+        let mut client = self.clone();
+        client.backend.has_record_access = true;
+        client
+    }
+
     /// Reads a key. Returns `None` if the key doesn't exist.
     ///
     /// ```

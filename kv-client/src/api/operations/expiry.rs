@@ -162,6 +162,12 @@ impl Increment {
         self
     }
 
+    /// Sets both optional bounds.
+    #[doc(hidden)] // Only for the front ends in this repository.
+    pub fn bounds(self, at_least: Option<i64>, at_most: Option<i64>) -> Self {
+        Self { at_least, at_most, ..self }
+    }
+
     /// Sets the time to live to use if the increment creates the key. An existing key keeps its current time to live.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);

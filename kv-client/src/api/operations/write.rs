@@ -4,7 +4,7 @@ use std::{marker::PhantomData, time::Duration};
 
 use bytes::Bytes;
 use kv_core::{
-    command::{Action, Condition},
+    command::{Action, Condition, Lifetime},
     types::Value,
 };
 
@@ -17,7 +17,8 @@ use crate::{
     api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Result, shown},
-        operation::{Answer, Operation, Write, key_of, ttl_of, unexpected_answer},
+        operation::{Answer, Operation, Write, key_of, unexpected_answer},
+        step::lifetime,
         types::{Durability, Fate, Previous, Receipt, Revision, Token},
     },
 };
@@ -133,12 +134,8 @@ impl Put {
     /// The countdown continues across restarts and elections, as long as at least one reachable replica has kept track
     /// of the elapsed time. The countdown pauses while all replicas are down. If they all crash, expiry can be delayed
     /// by up to one more minute.
-    pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.write = self.write.and_then(|write| {
-            let value = write.action.value().cloned().unwrap_or_default();
-            Ok(Write { action: Action::PutWithTtl(value, ttl_of(ttl)?), ..write })
-        });
-        self
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.lifetime(Some(ttl), false)
     }
 
     /// Preserves the key's current expiry time, or its lack of one. If the key is absent, for example because it has
@@ -149,7 +146,23 @@ impl Put {
     /// If both this method and [`ttl`](Self::ttl) are called, the last call wins. Requires cluster feature level 3.
     /// Below level 6, an absent key is created without an expiry time.
     pub fn keep_ttl(self) -> Self {
-        self.with(|write| write.action = Action::PutKeepingTtl(write.action.value().cloned().unwrap_or_default()))
+        self.lifetime(None, true)
+    }
+
+    /// Sets the key's time to live, keeps the existing one, or makes the key permanent. The put fails with `Invalid` if
+    /// both options are given.
+    #[doc(hidden)] // Only for the front ends in this repository.
+    pub fn lifetime(mut self, ttl: Option<Duration>, keep_ttl: bool) -> Self {
+        self.write = self.write.and_then(|write| {
+            let value = write.action.value().cloned().unwrap_or_default();
+            let action = match lifetime(ttl, keep_ttl)? {
+                Lifetime::Forever => Action::Put(value),
+                Lifetime::For(ttl) => Action::PutWithTtl(value, ttl),
+                Lifetime::Kept => Action::PutKeepingTtl(value),
+            };
+            Ok(Write { action, ..write })
+        });
+        self
     }
 }
 

@@ -22,7 +22,7 @@ use futures_util::{TryStreamExt, future::try_join_all};
 use kv_core::{
     command::transaction::TRANSACTION_KEYS_MAX,
     level::Level,
-    topic::{Extra, Head, Index, KeyKind, Name, PARTITIONS_MAX, Partition, ReturnQueue, Slot, TOPICS},
+    topic::{Extra, Head, Index, KeyKind, Name, PARTITIONS_MAX, Partition, ReturnQueue, Slot},
     types::{Entry, Revision, Value},
 };
 use tokio::sync::OnceCell;
@@ -32,6 +32,7 @@ use super::{
     imported_delays::{Delay, preserve_order},
     invalid,
     lifecycle::{SETTINGS, format_settings, ignore_error, parse_settings, partitions_of},
+    record_key::TopicKey,
 };
 use crate::{
     api::{client::Client, operations::transaction::Transaction},
@@ -41,28 +42,6 @@ use crate::{
         poison::lock,
     },
 };
-
-/// What one of a topic's keys stores: either the topic's settings, or a record of one partition, such as a message.
-pub(crate) enum TopicKey {
-    Settings,
-    OfPartition(Partition, KeyKind),
-}
-
-impl TopicKey {
-    /// Returns the topic that an entry belongs to and the key's role in it, or `None` if it isn't a topic key.
-    /// Applications may store their own keys under `topics/`.
-    pub(crate) fn of(key: &[u8], value: &[u8]) -> Option<(Name, Self)> {
-        // Parse the key as bytes, because a deduplication id in it can contain arbitrary bytes.
-        let mut parts = key.strip_prefix(TOPICS.as_bytes())?.splitn(2, |byte| *byte == b'/');
-        let name = Name::new(Bytes::copy_from_slice(parts.next()?)).ok()?;
-        if parts.next()? == SETTINGS.as_bytes() {
-            return parse_settings(&name, value).map(|_| (name, Self::Settings));
-        }
-
-        let (partition, kind) = Partition::of_key(key)?;
-        Some((name, Self::OfPartition(partition, kind)))
-    }
-}
 
 /// A summary of the keys that an import has received so far for one topic, used to check that none are missing.
 #[derive(Clone, Debug, Default)]

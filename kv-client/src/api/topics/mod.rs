@@ -59,6 +59,7 @@ mod options;
 mod position;
 mod publish;
 mod purge;
+pub(crate) mod record_key;
 mod refusals;
 mod retries;
 mod scheduler;
@@ -135,7 +136,8 @@ impl Client {
     #[must_use]
     pub fn topic(&self, name: impl Into<String>) -> Topic {
         let round_robin = fastrand::u32(..).into();
-        Topic(Arc::new(Handle { client: self.clone(), name: name.into(), layout: Mutex::default(), round_robin }))
+        let client = self.with_record_access();
+        Topic(Arc::new(Handle { client, name: name.into(), layout: Mutex::default(), round_robin }))
     }
 }
 

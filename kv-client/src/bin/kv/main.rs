@@ -20,7 +20,7 @@ use commands::{
     bench,
     cluster::{config, doctor, maintenance, nodes, shards, status, tickets, users},
     context,
-    data::{blob, count, export, import, internal_keys, keys, lock, scan, txn, watch},
+    data::{blob, count, export, import, keys, lock, scan, txn, watch},
     topics::{consume, manage, publish, subscribe},
 };
 use kv_common::text::arguments_have_controls;
@@ -79,9 +79,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             None => {
                 let prefix = del.prefix.as_ref().map(|prefix| prefix.as_encoded_bytes());
                 scan::check_delete(prefix, del.yes)?;
-                let client = args.common.connect().await?;
-                internal_keys::check_prefix(&client, prefix.unwrap_or_default()).await?;
-                scan::delete(client, prefix.unwrap_or_default(), del.yes, &output).await
+                scan::delete(args.common.connect().await?, prefix.unwrap_or_default(), del.yes, &output).await
             }
         },
         Command::Scan(wanted) => scan::scan(args.common.connect().await?, wanted, &output).await,

@@ -9,13 +9,7 @@
 //! incr KEY BY [--at-least N] [--at-most N]
 //! ```
 
-use std::time::Duration;
-
-use kv_core::{
-    command::Increment,
-    counter::Bounds,
-    types::{Key, Value},
-};
+use kv_core::command::Mutation;
 
 use super::{
     options::summand,
@@ -24,7 +18,10 @@ use super::{
 };
 use crate::{
     api::operations::transaction::{Committed, Transaction},
-    model::types::{Entry, Revision},
+    model::{
+        step::Step,
+        types::{Entry, Revision},
+    },
 };
 
 /// The syntax of each transaction statement, as shown to users.
@@ -37,106 +34,55 @@ pub const FORMS: [&str; 6] = [
     "incr KEY BY [--at-least N] [--at-most N]",
 ];
 
-/// One statement of a transaction: a key and the operation to perform on it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Statement {
-    key: Key,
-    verb: Verb,
-}
-
-/// The operation that a statement performs on its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verb {
-    /// Requires the key to be at this revision. Revision 0 requires the key to be absent.
-    Require(Revision),
-    /// Reads the key.
-    Get,
-    /// Writes a value, with an optional time to live.
-    Put(Vec<u8>, Option<Duration>),
-    /// Writes a value, keeping the key's existing expiry time. The key must exist.
-    PutKeepingTtl(Vec<u8>),
-    /// Deletes the key.
-    Delete,
-    /// Adds this amount to the counter stored in the key, unless the result would violate the bounds.
-    Increment(i64, Bounds),
-}
-
-impl Statement {
-    /// Creates a statement.
-    ///
-    /// # Errors
-    /// Fails if the key or the value violates the size limits.
-    pub fn new(key: Vec<u8>, verb: Verb) -> Result<Self, String> {
-        let refused = |error: kv_core::error::Error| error.message().to_owned();
-        if let Verb::Put(value, _) | Verb::PutKeepingTtl(value) = &verb {
-            Value::new(value.clone()).map_err(refused)?;
-        }
-        Ok(Self { key: Key::new(key).map_err(refused)?, verb })
+/// Parses one line into a step. Returns `None` if the line is blank or a comment.
+///
+/// # Errors
+/// Returns a message that explains what is wrong and how to fix it.
+pub fn parse(line: &str) -> Result<Option<Step>, String> {
+    let mut words = words::split(line)?;
+    if words.last().and_then(Word::bare).is_some_and(|last| last.ends_with(';')) {
+        return Err("the line ends with ; so remove that, or put the last word in quotes".to_owned());
     }
 
-    /// Parses one line into a statement. Returns `None` if the line is blank or a comment.
-    ///
-    /// # Errors
-    /// Returns a message that explains what is wrong and how to fix it.
-    pub fn parse(line: &str) -> Result<Option<Self>, String> {
-        let mut words = words::split(line)?;
-        if words.last().and_then(Word::bare).is_some_and(|last| last.ends_with(';')) {
-            return Err("the line ends with ; so remove that, or put the last word in quotes".to_owned());
-        }
+    let Some(first) = words.first() else { return Ok(None) };
+    let name = shown(&first.bytes[..first.bytes.len().min(32)]);
+    let form = form(&name)?;
 
-        let Some(first) = words.first() else { return Ok(None) };
-        let name = shown(&first.bytes[..first.bytes.len().min(32)]);
-        let form = form(&name)?;
+    let ttl = if form.starts_with("put") { take_option(&mut words, "--ttl", "30s", super::ttl)? } else { None };
+    let mut take_bound = |name, example| {
+        if form.starts_with("incr") { take_option(&mut words, name, example, summand) } else { Ok(None) }
+    };
+    let (at_least, at_most) = (take_bound("--at-least", "0")?, take_bound("--at-most", "100")?);
+    let is_keep = |word: &mut Word| form.starts_with("put") && word.bare() == Some("--keep-ttl");
+    let keeps = words.extract_if(.., is_keep).count() > 0;
 
-        let ttl = if form.starts_with("put") { take_option(&mut words, "--ttl", "30s", super::ttl)? } else { None };
-        let bounds = if form.starts_with("incr") { take_bounds(&mut words)? } else { Bounds::NONE };
-        let is_keep = |word: &mut Word| form.starts_with("put") && word.bare() == Some("--keep-ttl");
-        let keeps = words.extract_if(.., is_keep).count() > 0;
-        if keeps && ttl.is_some() {
-            return Err("there are both --ttl and --keep-ttl; remove one".to_owned());
-        }
-
-        let wanted = form.split(' ').take_while(|word| !word.starts_with('[')).count();
-        if let Some(option) = words.iter().filter_map(Word::bare).find(|word| word.starts_with("--")) {
-            return Err(format!("{option} is not an option here; write `{form}`, or put the word in quotes"));
-        }
-        if words.len() < wanted {
-            let comment = if line.contains('#') { "; a word that begins with # needs quotes" } else { "" };
-            return Err(format!("a word is missing; write `{form}`{comment}"));
-        }
-        if words.len() > wanted {
-            return Err(format!("there are too many words; write `{form}`, and put text with spaces in quotes"));
-        }
-        if !form.ends_with("REVISION") {
-            words.last().map_or(Ok(()), Word::check_end)?;
-        }
-
-        let mut words = words.into_iter().skip(1).map(|word| word.bytes);
-        let key = words.next().unwrap_or_default();
-        let last = words.next().unwrap_or_default();
-        let verb = match form.split(' ').next() {
-            Some("require") => Verb::Require(revision(&last)?),
-            Some("require-absent") => Verb::Require(Revision(0)),
-            Some("get") => Verb::Get,
-            Some("put") if keeps => Verb::PutKeepingTtl(last),
-            Some("put") => Verb::Put(last, ttl),
-            Some("incr") => Verb::Increment(summand(&shown(&last))?, bounds),
-            _ => Verb::Delete,
-        };
-        Self::new(key, verb).map(Some)
+    let wanted = form.split(' ').take_while(|word| !word.starts_with('[')).count();
+    if let Some(option) = words.iter().filter_map(Word::bare).find(|word| word.starts_with("--")) {
+        return Err(format!("{option} is not an option here; write `{form}`, or put the word in quotes"));
+    }
+    if words.len() < wanted {
+        let comment = if line.contains('#') { "; a word that begins with # needs quotes" } else { "" };
+        return Err(format!("a word is missing; write `{form}`{comment}"));
+    }
+    if words.len() > wanted {
+        return Err(format!("there are too many words; write `{form}`, and put text with spaces in quotes"));
+    }
+    if !form.ends_with("REVISION") {
+        words.last().map_or(Ok(()), Word::check_end)?;
     }
 
-    /// Returns the key that the statement operates on.
-    #[must_use]
-    pub fn key(&self) -> &[u8] {
-        self.key.as_bytes()
-    }
-
-    /// Returns the operation that the statement performs.
-    #[must_use]
-    pub fn verb(&self) -> &Verb {
-        &self.verb
-    }
+    let mut words = words.into_iter().skip(1).map(|word| word.bytes);
+    let key = words.next().unwrap_or_default();
+    let last = words.next().unwrap_or_default();
+    let step = match form.split(' ').next() {
+        Some("require") => Step::require(&key, revision(&last)?),
+        Some("require-absent") => Step::require(&key, Revision(0)),
+        Some("get") => Step::get(&key),
+        Some("put") => Step::put(&key, last, ttl, keeps),
+        Some("incr") => Step::increment(&key, summand(&shown(&last))?, at_least, at_most),
+        _ => Step::delete(&key),
+    };
+    step.map(Some).map_err(|error| error.message().to_owned())
 }
 
 /// Returns the syntax of the statement called `name`, which is matched case-insensitively.
@@ -176,12 +122,6 @@ fn take_option<T>(
     parse(&value).map(Some).map_err(|why| format!("{name} {value}: {why}"))
 }
 
-fn take_bounds(words: &mut Vec<Word>) -> Result<Bounds, String> {
-    let at_least = take_option(words, "--at-least", "0", summand)?;
-    let at_most = take_option(words, "--at-most", "100", summand)?;
-    Bounds::new(at_least, at_most).map_err(|error| error.message().to_owned())
-}
-
 fn revision(word: &[u8]) -> Result<Revision, String> {
     let number = std::str::from_utf8(word).ok().and_then(|text| text.parse().ok());
     number.map(Revision).ok_or_else(|| {
@@ -193,22 +133,8 @@ fn revision(word: &[u8]) -> Result<Revision, String> {
 }
 
 /// Builds a transaction from the given statements.
-pub fn transaction(statements: &[Statement]) -> Transaction {
-    statements.iter().fold(Transaction::new(), |transaction, statement| {
-        let key = statement.key();
-        match &statement.verb {
-            Verb::Require(Revision(0)) => transaction.require_absent(key),
-            Verb::Require(revision) => transaction.require(key, *revision),
-            Verb::Get => transaction.get(key),
-            Verb::Put(value, None) => transaction.put(key, value.clone()),
-            Verb::Put(value, Some(ttl)) => transaction.put_with_ttl(key, value.clone(), *ttl),
-            Verb::PutKeepingTtl(value) => transaction.put_keeping_ttl(key, value.clone()),
-            Verb::Delete => transaction.delete(key),
-            Verb::Increment(by, bounds) => {
-                transaction.add_increment(Ok(Increment { key: statement.key.clone(), by: *by, bounds: *bounds }))
-            }
-        }
-    })
+pub fn transaction(statements: &[Step]) -> Transaction {
+    statements.iter().cloned().map(Ok).fold(Transaction::new(), Transaction::step)
 }
 
 /// The result of one `get`, `put`, `del` or `incr` statement.
@@ -241,19 +167,19 @@ impl Done<'_> {
 
 /// Returns the results of a committed transaction in statement order. `require` statements have no result.
 #[must_use]
-pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec<Done<'a>> {
+pub fn results<'a>(statements: &'a [Step], committed: &'a Committed) -> Vec<Done<'a>> {
     let mut revisions = committed.revisions.iter().copied();
     let mut reads = committed.reads.iter().flatten();
-    let is_increment = |statement: &&Statement| matches!(statement.verb, Verb::Increment(..));
+    let is_increment = |statement: &&Step| matches!(statement, Step::Increment(_));
     // The revisions of increments come last in `committed.revisions`.
     let mut counted = revisions.clone().rev().take(statements.iter().filter(is_increment).count()).rev();
-    let done = |statement: &'a Statement| {
-        let (name, revision, value) = match statement.verb {
-            Verb::Require(_) => return None,
-            Verb::Put(..) | Verb::PutKeepingTtl(_) => ("put", revisions.next(), None),
-            Verb::Delete => ("del", revisions.next(), None),
-            Verb::Increment(..) => ("incr", counted.next(), None),
-            Verb::Get => match reads.next() {
+    let done = |statement: &'a Step| {
+        let (name, revision, value) = match statement {
+            Step::Require(..) => return None,
+            Step::Write(Mutation { put: Some(_), .. }) => ("put", revisions.next(), None),
+            Step::Write(_) => ("del", revisions.next(), None),
+            Step::Increment(_) => ("incr", counted.next(), None),
+            Step::Get(_) => match reads.next() {
                 Some(Some(Entry { revision, value })) => ("get", Some(*revision), Some(&value[..])),
                 Some(None) => ("get", Some(Revision(0)), None),
                 None => ("get", None, None),
@@ -266,32 +192,36 @@ pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn statements_are_read_as_people_type_them() {
-        let put = |value: &[u8], seconds: Option<u64>| Verb::Put(value.to_vec(), seconds.map(Duration::from_secs));
-        for (line, verb) in [
-            ("require k 7", Verb::Require(Revision(7))),
-            ("Require_Absent 'k'", Verb::Require(Revision(0))),
-            ("\tGET k # why", Verb::Get),
-            ("delete k", Verb::Delete),
+        let put = |value: &[u8], seconds: Option<u64>| {
+            Step::put(b"k", value.to_vec(), seconds.map(Duration::from_secs), false)
+        };
+        for (line, step) in [
+            ("require k 7", Step::require(b"k", Revision(7))),
+            ("Require_Absent 'k'", Step::require(b"k", Revision(0))),
+            ("\tGET k # why", Step::get(b"k")),
+            ("delete k", Step::delete(b"k")),
             ("put k v ## why", put(b"v", None)),
             ("put k 'Issue #12' #why", put(b"Issue #12", None)),
             ("put k v --ttl 5 #why", put(b"v", Some(5))),
-            ("require k 7 #why", Verb::Require(Revision(7))),
-            ("put k v --keep-ttl", Verb::PutKeepingTtl(b"v".to_vec())),
+            ("require k 7 #why", Step::require(b"k", Revision(7))),
+            ("put k v --keep-ttl", Step::put(b"k", "v", None, true)),
             ("put k '--keep-ttl'", put(b"--keep-ttl", None)),
             ("put k -5", put(b"-5", None)),
-            ("incr k -5", Verb::Increment(-5, Bounds::NONE)),
-            ("incr k -5 --at-least -9 --at-most=9", Verb::Increment(-5, Bounds::new(Some(-9), Some(9)).unwrap())),
+            ("incr k -5", Step::increment(b"k", -5, None, None)),
+            ("incr k -5 --at-least -9 --at-most=9", Step::increment(b"k", -5, Some(-9), Some(9))),
             ("put k '--ttl'", put(b"--ttl", None)),
             ("put k \"a \\xff;\" --ttl 1m30s", put(b"a \xff;", Some(90))),
             ("put --ttl=90 k ''", put(b"", Some(90))),
         ] {
-            assert_eq!(Statement::parse(line), Statement::new(b"k".to_vec(), verb).map(Some), "{line}");
+            assert_eq!(parse(line), Ok(Some(step.unwrap())), "{line}");
         }
-        assert_eq!([Statement::parse(" "), Statement::parse("# put a b")], [Ok(None), Ok(None)]);
+        assert_eq!([parse(" "), parse("# put a b")], [Ok(None), Ok(None)]);
     }
 
     #[test]
@@ -324,7 +254,7 @@ mod tests {
             ("require k -1", "not a revision"),
             ("get ''", "key"),
         ] {
-            let why = Statement::parse(line).unwrap_err();
+            let why = parse(line).unwrap_err();
             assert!(why.contains(cause), "{line}: {why}");
         }
     }

@@ -56,6 +56,9 @@ impl Word {
 /// Fails on malformed quotes or escapes, and on characters that are easily misread, such as typographic quotes or
 /// invisible characters. The message explains how to fix the problem.
 pub fn split(line: &str) -> Result<Vec<Word>, String> {
+    // After a lone CR, a comment would swallow what was meant to be the next line.
+    kv_common::text::line(line.as_bytes())?;
+
     let mut words = Vec::new();
     let mut rest = line.trim_start_matches(SPACES);
     while let Some(first) = rest.chars().next().filter(|first| *first != '#') {

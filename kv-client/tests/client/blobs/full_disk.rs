@@ -109,7 +109,7 @@ async fn a_deep_collection_without_grace_finishes_the_work_of_a_killed_collector
 async fn pieces_that_may_be_those_of_a_restore_keep_their_grace() {
     let (kv, bucket) = start();
     bucket.put("x", "1").await.unwrap();
-    kv.client().delete("blobs/b/o/x").await.unwrap();
+    kv.client().with_record_access().delete("blobs/b/o/x").await.unwrap();
     fill(&kv);
 
     assert_eq!(bucket.collect_garbage().deep().await.unwrap().waiting, 1);

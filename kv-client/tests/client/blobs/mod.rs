@@ -156,7 +156,7 @@ async fn a_reader_works_during_the_grace_period_and_then_fails() {
 #[tokio::test(start_paused = true)]
 async fn later_writers_collect_a_bounded_share() {
     let (kv, bucket) = start();
-    let client = kv.client();
+    let client = kv.client().with_record_access();
     let upload = "7".repeat(32);
     client.put(format!("blobs/b/u/{upload}"), "\x01\x01x").await.unwrap();
     for number in 0..300 {
@@ -171,7 +171,7 @@ async fn later_writers_collect_a_bounded_share() {
 #[tokio::test(start_paused = true)]
 async fn the_stored_format_is_stable_and_corruption_is_an_error() {
     let (kv, bucket) = start();
-    let client = kv.client();
+    let client = kv.client().with_record_access();
     let piece = "blobs/b/c/000000000000000000000000000000ab/0";
     let sha256 = ring::digest::digest(&ring::digest::SHA256, b"abc");
     let manifest = [&[1, 0xab][..], &[0; 15], &[3], &[0; 7], &[0xe8, 3], &[0; 6], sha256.as_ref()].concat();
@@ -202,10 +202,10 @@ async fn pieces_whose_manifest_comes_within_the_grace_time_are_no_orphans() {
         let (kv, bucket) = start();
         bucket.put("x", "1").await.unwrap();
         let manifest = kv.client().get("blobs/b/o/x").await.unwrap().unwrap().value;
-        kv.client().delete("blobs/b/o/x").await.unwrap();
+        kv.client().with_record_access().delete("blobs/b/o/x").await.unwrap();
         assert_eq!(bucket.collect_garbage().deep().await.unwrap().waiting, 1);
         if comes {
-            kv.client().put("blobs/b/o/x", manifest).await.unwrap();
+            kv.client().with_record_access().put("blobs/b/o/x", manifest).await.unwrap();
         }
         collect_all(kv.clone()).await;
         bucket.collect_garbage().deep().await.unwrap();
@@ -219,7 +219,7 @@ async fn a_full_disk_does_not_keep_garbage_that_is_due() {
     bucket.put("x", "1").await.unwrap();
     bucket.delete("x").await.unwrap();
     let abandoned = format!("blobs/b/u/{:032}", 0);
-    kv.client().put(&abandoned, "\x01\x00x").await.unwrap();
+    kv.client().with_record_access().put(&abandoned, "\x01\x00x").await.unwrap();
     kv.advance(HOUR);
     kv.fail(Failure::new(ErrorKind::DiskFull).writes().key(abandoned).always());
     let collected = bucket.collect_garbage().await.unwrap();

@@ -90,7 +90,10 @@ fn a_blob_that_a_restore_brings_back_from_the_garbage_survives_the_collector() {
     let manifest = cluster.kv("get blobs/b/o/x").bytes;
     cluster.run(&words("blob put b/x -"), b"new").ok();
     // Simulate a restore by release 0.1.2, which writes keys individually.
-    cluster.runtime.block_on(async { cluster.nodes.client().await?.put("blobs/b/o/x", manifest).await }).unwrap();
+    cluster
+        .runtime
+        .block_on(async { cluster.nodes.client().await?.with_record_access().put("blobs/b/o/x", manifest).await })
+        .unwrap();
     cluster.delete_unchecked("blobs/b/t/");
     assert_eq!([cluster.ok("blob gc b"), cluster.ok("blob gc b --deep --grace 0")], ["0\n", "1\n"]);
     assert_eq!((cluster.ok("blob get b/x"), cluster.ok("scan blobs/ --keys-only")), ("old".to_owned(), before));

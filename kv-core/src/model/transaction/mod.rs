@@ -108,6 +108,20 @@ pub enum Lifetime {
 }
 
 impl Lifetime {
+    /// Returns the lifetime that a put's two options ask for.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if both are given.
+    pub fn new(ttl: Option<Ttl>, keep_ttl: bool) -> Result<Self, Error> {
+        match (ttl, keep_ttl) {
+            (Some(_), true) => {
+                Err(Error::invalid("the put both sets a time to live and keeps the old one; leave one out"))
+            }
+            (None, true) => Ok(Self::Kept),
+            (ttl, false) => Ok(ttl.into()),
+        }
+    }
+
     /// Returns the explicit time to live, or `None` for `Forever` and `Kept`.
     #[must_use]
     pub fn ttl(self) -> Option<Ttl> {

@@ -56,6 +56,8 @@ pub(crate) struct Gateway {
     is_local_only: bool,
     /// Whether gets wait for memory for their values. A topic reader admits its messages itself.
     admits_values: bool,
+    /// Whether writes to the records of topics and blobs are rejected. A relayed client checks its writes itself.
+    checks_records: bool,
 }
 
 /// What the clones of a gateway share. It is one allocation, because every unary call clones its gateway.
@@ -82,7 +84,7 @@ impl Gateway {
         let [calls, long_polls, pages] = std::array::from_fn(|_| forwarder(shared));
         let watches = WatchDriver::new(shared);
         let state = Arc::new(GatewayState { calls, long_polls, pages, watches, layouts: LayoutCache::default() });
-        Self { shared: Arc::clone(shared), state, is_local_only: false, admits_values: true }
+        Self { shared: Arc::clone(shared), state, is_local_only: false, admits_values: true, checks_records: true }
     }
 
     /// Restricts the gateway so that calls and scans are served only by this node's own replicas.

@@ -6,6 +6,9 @@
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use kv_client::records;
 use kv_core::{
     error::{Error, ErrorKind, Outcome, RETRY_IMMEDIATELY_MS},
     io::{Answer, Operation},
@@ -17,7 +20,7 @@ use kv_core::{
 use kv_proto::{limits::DEADLINE_MAX, methods::Method, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Gateway, reader::wait_for_revocation_with, relay::RemoteOperation, session_token};
+use super::{Gateway, reader::wait_for_revocation_with, relay::RemoteOperation, session_token, topics::wire_error};
 use crate::{
     access::{Admission, Caller},
     convert::{
@@ -83,6 +86,13 @@ impl<'a> Route<'a> {
         session_token::take_shard(&mut call, shard, initial_shards)?;
 
         let mut operation = operation_from_wire(Some(call.clone()))?;
+        if self.gateway.checks_records
+            && let keys = records::keys_to_check(operation.required_permission())
+            && !keys.is_empty()
+        {
+            self.check_records(caller, keys).await?;
+        }
+
         let revoked = wait_for_revocation_with(Outcome::Unknown, shared, caller);
         let charge = {
             let admission = Admission::new(&shared.security, caller);
@@ -111,6 +121,15 @@ impl<'a> Route<'a> {
         let mut answer = result?;
         session_token::add_shard(&mut answer, shard);
         Ok(answer)
+    }
+
+    /// Fails if any of `keys` is a record of a topic or blob.
+    fn check_records(&self, caller: &Caller, keys: Vec<Bytes>) -> BoxFuture<'static, Result<(), Error>> {
+        let left = Duration::from_micros(self.deadline.micros_since(clock::now()));
+        let client = self.gateway.client(caller.clone(), left);
+        Box::pin(async move {
+            records::check_writes(&client, &keys, Instant::now() + left).await.map_err(|error| wire_error(&error))
+        })
     }
 
     /// Executes an admitted operation on the shard that owns the ring position `key`, with retries. `call` is the same

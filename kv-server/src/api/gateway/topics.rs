@@ -61,7 +61,8 @@ impl Gateway {
     /// Creates an in-process client that executes one request on behalf of `caller`. `time` is the timeout for each of
     /// its operations.
     pub(crate) fn client(&self, caller: Caller, time: Duration) -> Client {
-        Client::relayed(GatewayRelay { gateway: self.clone(), caller, has_begun: false.into(), reader: None }, time)
+        let gateway = Self { checks_records: false, ..self.clone() };
+        Client::relayed(GatewayRelay { gateway, caller, has_begun: false.into(), reader: None }, time)
     }
 
     /// Executes a publish that was built with the caller's [client](Self::client). Skips reading the topic's layout if
@@ -181,7 +182,7 @@ impl From<kv_client::Error> for TopicError {
 }
 
 /// Converts a client library error to the closest error kind of the wire protocol.
-fn wire_error(error: &kv_client::Error) -> Error {
+pub(super) fn wire_error(error: &kv_client::Error) -> Error {
     use kv_client::ErrorKind as Kind;
     let message = error.message().to_owned();
     let plain = match error.kind() {

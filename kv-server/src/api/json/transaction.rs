@@ -1,18 +1,14 @@
 //! Parses a JSON transaction and serializes its result. A standalone call on a key has the same fields as the
 //! transaction step of the same name.
 
-use std::{ops::RangeInclusive, time::Duration};
-
-use bytes::Bytes;
-use kv_client::{Committed, Entry, Revision, Transaction, topics::Topic};
+use kv_client::{Committed, Entry, Revision, Step, Transaction, topics::Topic};
 use kv_common::text;
-use kv_core::{counter::Bounds, types::Key};
 use serde_json::Value;
 
 use super::{
     failure::{Failure, Result},
     object::Object,
-    params::{Params, missing, mutually_exclusive},
+    params::{Params, missing},
 };
 
 /// A function that parses one operation of a JSON transaction, such as a put, and adds it to the transaction.
@@ -33,11 +29,11 @@ pub(crate) fn read(
 
     // The revisions in the response follow this order.
     let lists: [(&str, AddStep<'_>); 6] = [
-        ("require", &require),
-        ("get", &|transaction, step| Ok(transaction.get(key(step)?))),
-        ("put", &put),
-        ("delete", &|transaction, step| Ok(transaction.delete(key(step)?))),
-        ("increment", &|transaction, step| Ok(transaction.increment_within(key(step)?, addend(step)?, bounds(step)?))),
+        ("require", &|transaction, step| add(transaction, step, require)),
+        ("get", &|transaction, step| add(transaction, step, |key, _| Ok(Step::get(key)?))),
+        ("put", &|transaction, step| add(transaction, step, put)),
+        ("delete", &|transaction, step| add(transaction, step, |key, _| Ok(Step::delete(key)?))),
+        ("increment", &|transaction, step| add(transaction, step, increment)),
         ("publish", &publish),
     ];
 
@@ -55,58 +51,35 @@ pub(crate) fn read(
     Ok(transaction)
 }
 
-/// Takes and validates the `key` parameter of one operation in a transaction. The client library also validates keys,
-/// but its error can't say which operation is wrong.
-fn key(step: &mut Params) -> Result<Bytes> {
-    let key = step.required_bytes("key")?;
-    Key::new(key.clone()).map_err(|error| Failure::invalid(format!("`key` is not valid: {}", error.message())))?;
-    Ok(key)
+/// Adds the step that `parse` makes of an operation's key and its other fields.
+fn add(
+    transaction: Transaction,
+    fields: &mut Params,
+    parse: fn(&[u8], &mut Params) -> Result<Step>,
+) -> Result<Transaction> {
+    let step = parse(&fields.required_bytes("key")?, fields)?;
+    Ok(transaction.step(Ok(step)))
 }
 
-fn require(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
-    let revision = step.decimal("revision")?.ok_or_else(|| missing("revision"))?;
-    Ok(transaction.require(key(step)?, Revision(revision)))
+fn require(key: &[u8], fields: &mut Params) -> Result<Step> {
+    let revision = fields.decimal("revision")?.ok_or_else(|| missing("revision"))?;
+    Ok(Step::require(key, Revision(revision))?)
 }
 
-fn put(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
-    let key = key(step)?;
-    let value = step.required_bytes("value")?;
-    Ok(match lifetime(step)? {
-        Lifetime::Forever => transaction.put(key, value),
-        Lifetime::For(ttl) => transaction.put_with_ttl(key, value, ttl),
-        Lifetime::Unchanged => transaction.put_keeping_ttl(key, value),
-    })
+fn put(key: &[u8], fields: &mut Params) -> Result<Step> {
+    Ok(Step::put(key, fields.required_bytes("value")?, fields.parsed("ttl", text::ttl)?, fields.switch("keep_ttl")?)?)
 }
 
-/// How a put affects its key's TTL: it removes the TTL, sets a new one, or keeps the existing one.
-pub(crate) enum Lifetime {
-    Forever,
-    For(Duration),
-    Unchanged,
-}
-
-pub(crate) fn lifetime(params: &mut Params) -> Result<Lifetime> {
-    match (params.parsed("ttl", text::ttl)?, params.switch("keep_ttl")?) {
-        (None, false) => Ok(Lifetime::Forever),
-        (Some(ttl), false) => Ok(Lifetime::For(ttl)),
-        (None, true) => Ok(Lifetime::Unchanged),
-        (Some(_), true) => Err(mutually_exclusive("ttl", "keep_ttl")),
-    }
+fn increment(key: &[u8], fields: &mut Params) -> Result<Step> {
+    Ok(Step::increment(key, addend(fields)?, fields.parsed("at_least", signed)?, fields.parsed("at_most", signed)?)?)
 }
 
 pub(crate) fn addend(params: &mut Params) -> Result<i64> {
     params.parsed("by", signed)?.ok_or_else(|| missing("by"))
 }
 
-/// Takes an increment's optional `at_least` and `at_most` parameters. A missing bound excludes no value.
-pub(crate) fn bounds(params: &mut Params) -> Result<RangeInclusive<i64>> {
-    let (at_least, at_most) = (params.parsed("at_least", signed)?, params.parsed("at_most", signed)?);
-    Bounds::new(at_least, at_most)
-        .map_err(|error| Failure::invalid(format!("`at_least` is not valid: {}", error.message())))?;
-    Ok(at_least.unwrap_or(i64::MIN)..=at_most.unwrap_or(i64::MAX))
-}
-
-fn signed(text: &str) -> std::result::Result<i64, String> {
+/// Parses the amount to add to a counter, or one of the counter's bounds.
+pub(crate) fn signed(text: &str) -> std::result::Result<i64, String> {
     text.parse().map_err(|_| r#"write a whole number of 64 bits, as in "-5""#.to_owned())
 }
 

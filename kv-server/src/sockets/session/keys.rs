@@ -16,7 +16,7 @@ use crate::api::json::{
     failure::{Failure, Result},
     object::Object,
     params::{Params, missing, mutually_exclusive},
-    transaction::{Lifetime, addend, bounds, entry_to_json, lifetime},
+    transaction::{addend, entry_to_json, signed},
 };
 
 const PAGE_ENTRIES_DEFAULT: u32 = 100;
@@ -39,11 +39,7 @@ pub(super) fn get(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -
 
 pub(super) fn put(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
     let mut put = caller.hub.client.put(caller.writable_key(params)?, params.required_bytes("value")?);
-    put = match lifetime(params)? {
-        Lifetime::Forever => put,
-        Lifetime::For(ttl) => put.ttl(ttl),
-        Lifetime::Unchanged => put.keep_ttl(),
-    };
+    put = put.lifetime(params.parsed("ttl", text::ttl)?, params.switch("keep_ttl")?);
     if let Some(revision) = params.decimal("if_revision")? {
         put = put.if_revision(Revision(revision));
     }
@@ -60,8 +56,7 @@ pub(super) fn delete(caller: &Rc<Caller>, params: &mut Params, timeout: Duration
 
 pub(super) fn increment(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
     let mut increment = caller.hub.client.increment(caller.writable_key(params)?, addend(params)?).deadline(timeout);
-    let (at_least, at_most) = bounds(params)?.into_inner();
-    increment = increment.at_least(at_least).at_most(at_most);
+    increment = increment.bounds(params.parsed("at_least", signed)?, params.parsed("at_most", signed)?);
     if let Some(ttl) = params.parsed("ttl", text::ttl)? {
         increment = increment.ttl(ttl);
     }

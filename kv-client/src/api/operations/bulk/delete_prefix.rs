@@ -15,7 +15,9 @@ use super::OnProgress;
 use crate::{
     api::{
         backend::Backend,
+        client::Client,
         operations::{scan, transaction::Transaction, write::Delete},
+        records,
     },
     model::{
         error::{Error, ErrorKind, Outcome, Result},
@@ -72,8 +74,11 @@ impl<'a> DeletePrefix<'a> {
             return Err(Error::not_applied(ErrorKind::Invalid, refusal));
         }
 
+        let client = Client { backend: self.backend };
+        records::check_prefix(&client, &self.prefix).await?;
+        let backend = &client.with_record_access().backend;
+
         // An in-memory store gets single deletes, so that an injected failure of deletes also applies to this call.
-        let backend = &self.backend;
         let uses_transactions = backend.level().await? >= Level::MEMBERS && backend.found().is_some();
 
         // Scanning by partition puts the keys of a batch in one shard, so its transaction needs no locks. Override the

@@ -20,13 +20,13 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kv_core::{
-    command::{Increment, Lifetime, transaction::TRANSACTION_KEYS_MAX},
+    command::{Increment, Lifetime, Mutation, transaction::TRANSACTION_KEYS_MAX},
     counter::{self, IncrementError},
-    types::Key,
+    types::{Key, Value},
 };
 use tokio::time::Instant;
 
-use super::{Transaction, contender, increment, mutation};
+use super::{Transaction, contender, increment};
 use crate::{
     api::{
         backend::Backend,
@@ -38,8 +38,9 @@ use crate::{
     },
     model::{
         error::{Error, ErrorKind, Outcome},
-        operation::{key_of, ttl_of},
+        operation::key_of,
         poison::lock,
+        step::Step,
         types::{Consistency, Entry, Revision},
         value::IntoValue,
     },
@@ -249,12 +250,12 @@ impl Txn {
 
     /// Writes a key without a time to live, so the key never expires.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
-        self.write(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever))));
+        self.step(Step::put(key.as_ref(), value, None, false));
     }
 
     /// Writes a key with a time to live, which starts at the commit or slightly later.
     pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue, ttl: Duration) {
-        self.write(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For))));
+        self.step(Step::put(key.as_ref(), value, Some(ttl), false));
     }
 
     /// Writes a key without changing its expiry time, like [`Put::keep_ttl`](crate::Put::keep_ttl). If this attempt
@@ -263,13 +264,12 @@ impl Txn {
     /// If the key is absent, or this attempt deleted it, the transaction fails with `Conflict`. An earlier increment
     /// only counts as creating the key if the attempt has also read the key.
     pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
-        let lifetime = lock(&self.state).lifetime_to_keep(key.as_ref());
-        self.write(key.as_ref(), Some((value.into(), lifetime)));
+        self.step(Step::put(key.as_ref(), value, None, true));
     }
 
     /// Deletes a key when the transaction commits.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
-        self.write(key.as_ref(), None);
+        self.step(Step::delete(key.as_ref()));
     }
 
     /// Adds `by` to a counter without reading it, so concurrent writes to the counter never cause the closure to be
@@ -290,22 +290,7 @@ impl Txn {
     /// * Before a put or delete replaces a bounded increment, the attempt must [`get`](Self::get) the key, so that the
     ///   bounds can still be checked. Otherwise the transaction fails with `Invalid`.
     pub fn increment_within(&self, key: impl AsRef<[u8]>, by: i64, bounds: impl RangeBounds<i64>) {
-        let increment = increment(key.as_ref(), by, bounds);
-        self.change(|mut commit| {
-            let Ok(later) = &increment else { return commit.add_increment(increment) };
-            let steps = &mut commit.steps;
-            if let Some(at) = steps.mutations.iter().position(|earlier| earlier.key == later.key) {
-                let (value, lifetime) = steps.mutations.remove(at).put.unzip();
-                let value = sum(value.as_ref().map(|value| value.as_bytes()), later);
-                let put = value.map(|value| (value, Ok(lifetime.unwrap_or_default())));
-                commit.write(put.and_then(|put| mutation(later.key.as_bytes(), Some(put))))
-            } else if let Some(at) = steps.increments.iter().position(|earlier| earlier.key == later.key) {
-                let by = net_amount(&steps.increments[at], later);
-                commit.with(by, |steps, by| steps.increments[at].by = by)
-            } else {
-                commit.add_increment(increment)
-            }
-        });
+        self.step(increment(key.as_ref(), by, bounds));
     }
 
     /// Makes the commit conditional on `guard` still holding its lock. See [`Transaction::fence`].
@@ -313,15 +298,19 @@ impl Txn {
         self.change(|commit| commit.fence(guard));
     }
 
-    fn write(&self, key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) {
-        let checked = lock(&self.state).check_replaced_increment(key);
-        self.change(|mut commit| {
-            commit.steps.increments.retain(|earlier| earlier.key.as_bytes() != key);
-            // Bound the buffered writes: one write over the limit is enough to get the commit rejected.
-            commit.steps.mutations.retain(|earlier| earlier.key.as_bytes() != key);
-            commit.steps.mutations.truncate(TRANSACTION_KEYS_MAX);
-            commit.write(checked.and_then(|()| mutation(key, put)))
+    /// Adds a step, and combines it with the attempt's earlier write of the same key. If the step is invalid, the
+    /// commit fails with its error.
+    #[doc(hidden)] // Only for the front ends in this repository.
+    pub fn step(&self, step: Result<Step>) {
+        let mut state = lock(&self.state);
+        let added = step.and_then(|step| match step {
+            Step::Write(mutation) => state.add_write(mutation),
+            Step::Increment(increment) => state.add_increment(increment),
+            Step::Require(..) | Step::Get(_) => {
+                Err(Error::not_applied(ErrorKind::Invalid, "a transaction function must read its keys with `get`"))
+            }
         });
+        state.commit.invalid = state.commit.invalid.take().or(added.err());
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(Transaction) -> Transaction) {
@@ -333,6 +322,37 @@ impl Txn {
 impl TxnState {
     fn buffered_increment(&self, key: &[u8]) -> Option<&Increment> {
         self.commit.steps.increments.iter().find(|increment| increment.key.as_bytes() == key)
+    }
+
+    /// Buffers a put or delete, which replaces any earlier write of its key.
+    fn add_write(&mut self, mut mutation: Mutation) -> Result<()> {
+        self.check_replaced_increment(mutation.key.as_bytes())?;
+        if let Some((_, lifetime @ Lifetime::Kept)) = &mut mutation.put {
+            *lifetime = self.lifetime_to_keep(mutation.key.as_bytes())?;
+        }
+
+        let steps = &mut self.commit.steps;
+        steps.increments.retain(|earlier| earlier.key != mutation.key);
+        // Bound the buffered writes: one write over the limit is enough to get the commit rejected.
+        steps.mutations.retain(|earlier| earlier.key != mutation.key);
+        steps.mutations.truncate(TRANSACTION_KEYS_MAX);
+        steps.mutations.push(mutation);
+        Ok(())
+    }
+
+    /// Applies an increment to the buffered write of its key, if there is one. Otherwise buffers the increment.
+    fn add_increment(&mut self, later: Increment) -> Result<()> {
+        let steps = &mut self.commit.steps;
+        if let Some(earlier) = steps.mutations.iter_mut().find(|earlier| earlier.key == later.key) {
+            let (value, lifetime) = earlier.put.clone().unzip();
+            let value = sum(value.as_ref().map(Value::as_bytes), &later)?;
+            earlier.put = Some((Value::new(value)?, lifetime.unwrap_or_default()));
+        } else if let Some(earlier) = steps.increments.iter_mut().find(|earlier| earlier.key == later.key) {
+            earlier.by = net_amount(earlier, &later)?;
+        } else {
+            steps.increments.push(later);
+        }
+        Ok(())
     }
 
     /// Checks the bounds of a buffered increment that a put or delete of `key` is about to replace. The shard will

@@ -17,12 +17,11 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    command::{self, Increment, Lifetime, Mutation, Transacted},
-    counter::Bounds,
+    command::{self, Mutation, Transacted},
     error::Error as CoreError,
     ring,
     topic::TopicResult,
-    types::{Key, Value},
+    types::Key,
 };
 use tokio::time::Instant;
 
@@ -32,7 +31,8 @@ use crate::{
     api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
-        operation::{Answer, Operation, key_of, ttl_of, unexpected_answer},
+        operation::{Answer, Operation, unexpected_answer},
+        step::Step,
         types::{Entry, Revision},
         value::IntoValue,
     },
@@ -101,7 +101,7 @@ impl Transaction {
 
     /// Requires `key` to be at `revision`. Revision 0 requires the key to be absent.
     pub fn require(self, key: impl AsRef<[u8]>, revision: Revision) -> Self {
-        self.with(key_of(key.as_ref()), |steps, key| steps.requirements.push((key, revision)))
+        self.step(Step::require(key.as_ref(), revision))
     }
 
     /// Requires `key` to be absent.
@@ -125,28 +125,28 @@ impl Transaction {
 
     /// Reads `key` as it was before the transaction's writes. The result is returned in [`Committed::reads`].
     pub fn get(self, key: impl AsRef<[u8]>) -> Self {
-        self.with(key_of(key.as_ref()), |steps, key| steps.reads.push(key))
+        self.step(Step::get(key.as_ref()))
     }
 
     /// Writes `key` without a time to live, so the key never expires.
     pub fn put(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
-        self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever)))))
+        self.step(Step::put(key.as_ref(), value, None, false))
     }
 
     /// Writes `key` with a time to live, like [`Put::ttl`](crate::Put::ttl).
     pub fn put_with_ttl(self, key: impl AsRef<[u8]>, value: impl IntoValue, ttl: Duration) -> Self {
-        self.write(mutation(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For)))))
+        self.step(Step::put(key.as_ref(), value, Some(ttl), false))
     }
 
     /// Writes `key` without changing its expiry time, like [`Put::keep_ttl`](crate::Put::keep_ttl). If the key is
     /// absent, the whole transaction fails with `Conflict`.
     pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
-        self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Kept)))))
+        self.step(Step::put(key.as_ref(), value, None, true))
     }
 
     /// Deletes `key` as part of the transaction.
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
-        self.write(mutation(key.as_ref(), None))
+        self.step(Step::delete(key.as_ref()))
     }
 
     /// Adds `by` to a counter, like [`Client::increment`](crate::Client::increment). If the stored value is not a
@@ -180,7 +180,18 @@ impl Transaction {
     /// # Ok(()) }
     /// ```
     pub fn increment_within(self, key: impl AsRef<[u8]>, by: i64, bounds: impl RangeBounds<i64>) -> Self {
-        self.add_increment(increment(key.as_ref(), by, bounds))
+        self.step(increment(key.as_ref(), by, bounds))
+    }
+
+    /// Adds a step. If it is invalid, the transaction fails with its error.
+    #[doc(hidden)] // Only for the front ends in this repository.
+    pub fn step(self, step: Result<Step>) -> Self {
+        self.with(step, |steps, step| match step {
+            Step::Require(key, revision) => steps.requirements.push((key, revision)),
+            Step::Get(key) => steps.reads.push(key),
+            Step::Write(mutation) => steps.mutations.push(mutation),
+            Step::Increment(increment) => steps.increments.push(increment),
+        })
     }
 
     pub(crate) fn on_topic(mut self, step: Result<impl TopicStep>) -> Self {
@@ -197,14 +208,6 @@ impl Transaction {
 
     fn is_read_only(&self) -> bool {
         self.steps.is_read_only() && self.topic.is_none()
-    }
-
-    fn write(self, mutation: Result<Mutation>) -> Self {
-        self.with(mutation, |steps, mutation| steps.mutations.push(mutation))
-    }
-
-    pub(crate) fn add_increment(self, increment: Result<Increment>) -> Self {
-        self.with(increment, |steps, increment| steps.increments.push(increment))
     }
 
     fn with<T>(mut self, step: Result<T>, add: impl FnOnce(&mut command::Transaction, T)) -> Self {
@@ -381,7 +384,7 @@ fn contender(backend: &Backend, deadline: Option<Duration>) -> Contender<'_> {
 }
 
 /// Builds an increment, and converts `range` to inclusive bounds.
-fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>) -> Result<Increment> {
+fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>) -> Result<Step> {
     let inclusive = |bound: Bound<&i64>, inwards: i64| match bound {
         Bound::Unbounded => Ok(None),
         Bound::Included(limit) => Ok(Some(*limit)),
@@ -389,14 +392,7 @@ fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>) -> Result<Increm
             Error::not_applied(ErrorKind::Invalid, "the counter's range is empty; allow at least one value")
         }),
     };
-    let bounds = Bounds::new(inclusive(range.start_bound(), 1)?, inclusive(range.end_bound(), -1)?)?;
-    Ok(Increment { key: key_of(key)?, by, bounds })
-}
-
-fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutation> {
-    let key = key_of(key)?;
-    let Some((value, lifetime)) = put else { return Ok(Mutation { key, put: None }) };
-    Ok(Mutation { key, put: Some((Value::new(value)?, lifetime?)) })
+    Step::increment(key, by, inclusive(range.start_bound(), 1)?, inclusive(range.end_bound(), -1)?)
 }
 
 /// The result of a committed transaction.

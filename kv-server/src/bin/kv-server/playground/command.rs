@@ -65,6 +65,7 @@ impl Command {
     /// # Errors
     /// Returns a message that says what was expected.
     pub(super) fn parse(line: &str) -> Result<Self, String> {
+        kv_common::text::line(line.as_bytes())?;
         let (word, rest) = match line.split_once(char::is_whitespace) {
             Some((word, rest)) => (word, rest.trim()),
             None => (line, ""),

@@ -12,12 +12,8 @@ use futures_util::{
     stream::{BoxStream, SelectAll},
 };
 use kv_client::{
-    Client, Error, LockGuard,
-    console::{
-        self, Listing, Told, counted, options, shown,
-        statement::{self, Statement},
-        words,
-    },
+    Client, Error, LockGuard, Step,
+    console::{self, Listing, Told, counted, options, shown, statement, words},
 };
 use kv_common::text;
 use tokio::time::{Instant, timeout_at};
@@ -109,7 +105,7 @@ pub(super) struct SessionState {
 /// A transaction whose statements are still being entered at the prompt.
 #[derive(Default)]
 struct PendingTransaction {
-    statements: Vec<Statement>,
+    statements: Vec<Step>,
     /// Whether any line of the transaction was invalid. If so, `commit` is rejected, so that a pasted transaction can't
     /// run with one of its statements missing.
     has_error: bool,
@@ -190,7 +186,7 @@ impl SessionState {
                 }
             }
             _ => {
-                let added = Statement::parse(line).map(|statement| draft.statements.extend(statement));
+                let added = statement::parse(line).map(|statement| draft.statements.extend(statement));
                 draft.has_error |= added.is_err();
                 self.transaction = Some(draft);
                 return Ok(added.map_or_else(|why| refuse(format!("{why}; `abort` ends the transaction")), |()| 0));

@@ -11,7 +11,6 @@ use kv_client::{
 };
 use serde_json::{Value, json};
 
-use super::internal_keys::check_key;
 use crate::{
     options::consistency,
     output::{Format, Output, exit::Exit, json_bytes, shown, table},
@@ -36,7 +35,7 @@ pub(crate) struct Put {
     /// The value to write, or - to read it from standard input
     #[arg(conflicts_with = "file", required_unless_present = "file")]
     pub(crate) value: Option<OsString>,
-    /// Read the value from a file
+    /// Read the value from a file, or - for standard input
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
     /// Expire the key after this time, such as 30s, 1h30m or 7d; without this or --keep-ttl, the key never expires
@@ -65,7 +64,7 @@ value that is the name of an option:
   kv put -- -key value
   kv put key -- --file
 
-After --, the value - is rejected. To read standard input there, pass --file /dev/stdin before the --.";
+After --, the value - is rejected. To read standard input there, pass --file - before the --.";
 
 /// Arguments of `kv del`, which deletes one key, a prefix or all keys.
 #[derive(Debug, clap::Args)]
@@ -128,14 +127,7 @@ pub(crate) fn write_entry(
 
 /// Runs `kv put`: writes `value` to the key, and prints the result.
 pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Output) -> Result<(), Exit> {
-    check_key(&client, put.key.as_bytes()).await?;
-    let mut call = client.put(put.key.as_bytes(), value);
-    if let Some(ttl) = put.ttl {
-        call = call.ttl(ttl);
-    }
-    if put.keep_ttl {
-        call = call.keep_ttl();
-    }
+    let mut call = client.put(put.key.as_bytes(), value).lifetime(put.ttl, put.keep_ttl);
     if put.if_absent {
         call = call.if_absent();
     }
@@ -153,7 +145,6 @@ pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Outpu
 
 /// Runs `kv del` for a single key. Deleting a key that does not exist succeeds.
 pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) -> Result<(), Exit> {
-    check_key(&client, key).await?;
     let mut call = client.delete(key);
     if let Some(revision) = del.if_revision {
         call = call.if_revision(Revision(revision));
@@ -171,9 +162,6 @@ pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) 
 /// rounded up, or `none`.
 pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(), Exit> {
     let key = ttl.key.as_bytes();
-    if ttl.set.is_some() || ttl.remove {
-        check_key(&client, key).await?;
-    }
     let (revision, left) = ttl.run(&client).await?.ok_or(Exit::NotFound)?;
     match output.format {
         Format::Raw => output.line(left.map_or("none".to_owned(), |left| console::seconds(left).to_string())),

@@ -6,7 +6,6 @@ mod corrupt;
 pub(crate) mod count;
 pub(crate) mod export;
 pub(crate) mod import;
-pub(crate) mod internal_keys;
 pub(crate) mod keys;
 pub(crate) mod lock;
 mod record;

@@ -10,18 +10,17 @@ use std::{
 };
 
 use kv_client::{
-    Client, Error, ErrorKind, Revision,
+    Client, Error, ErrorKind, Revision, Step,
     console::{
         options::summand,
-        statement::{self, Done, FORMS, Statement, Verb},
+        statement::{self, Done, FORMS},
     },
 };
 use kv_common::text;
-use kv_core::counter::Bounds;
+use kv_core::command::{Lifetime, Mutation};
 use serde_json::{Deserializer, json};
 
 use super::{
-    internal_keys::check_key,
     keys::print_violated_bound,
     record::{self, NO_VALUE, Record},
 };
@@ -55,7 +54,7 @@ const INPUT_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// A parsed transaction: its statements, and their positions in the input.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Script {
-    statements: Vec<Statement>,
+    statements: Vec<Step>,
     /// Each statement's position in the input, for error messages: "line 3", or "element 2" in a JSON array.
     positions: Vec<String>,
 }
@@ -82,7 +81,7 @@ pub(crate) fn read(path: Option<&Path>) -> Result<Script, Exit> {
 fn parse(bytes: &[u8]) -> Result<Script, String> {
     let text = text::decode(bytes)?;
     let mut script = Script::default();
-    let mut add = |place: String, statement: Result<Option<Statement>, String>| {
+    let mut add = |place: String, statement: Result<Option<Step>, String>| {
         if let Some(statement) = statement.map_err(|why| format!("{place}: {why}"))? {
             script.statements.push(statement);
             script.positions.push(place);
@@ -112,7 +111,7 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
         _ => {
             for (number, line) in (1..).zip(text.lines()) {
                 // Concatenated files can have a byte order mark at the start of any line.
-                add(format!("line {number}"), Statement::parse(line.trim_start_matches('\u{feff}')))?;
+                add(format!("line {number}"), statement::parse(line.trim_start_matches('\u{feff}')))?;
             }
         }
     }
@@ -123,7 +122,7 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
     Ok(script)
 }
 
-fn of_record(mut record: Record) -> Result<Statement, String> {
+fn of_record(mut record: Record) -> Result<Step, String> {
     let op = record.op.take().ok_or("\"op\" is missing; write require, require-absent, get, put, del or incr")?;
     let name = statement::form(&shown(op.as_bytes()))?.split(' ').next().unwrap_or_default();
     let keeps = record.keep_ttl.take() == Some(true);
@@ -131,35 +130,30 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
         field.take_if(|_| name == "incr").map(|number| summand(number.to_string().trim_matches('"'))).transpose()
     };
     let by = take_number(&mut record.by)?;
-    let bounds = Bounds::new(take_number(&mut record.at_least)?, take_number(&mut record.at_most)?)
-        .map_err(|error| error.message().to_owned())?;
+    let (at_least, at_most) = (take_number(&mut record.at_least)?, take_number(&mut record.at_most)?);
 
-    let verb = match (name, record.value()?, record.ttl()?, record.revision()?) {
-        ("put", Some(value), None, None) if keeps => Verb::PutKeepingTtl(value),
+    let step = match (name, record.value()?, record.ttl()?, record.revision()?) {
+        ("put", Some(value), ttl, None) => Step::put(&record.key()?, value, ttl, keeps),
         ("put", None, ..) => return Err(NO_VALUE.to_owned()),
-        _ if keeps => {
-            return Err("\"keep_ttl\" is only for a put without ttl_ms and revision".to_owned());
-        }
-        ("put", Some(value), ttl, None) => Verb::Put(value, ttl),
-        ("require", None, None, Some(revision)) => Verb::Require(Revision(revision)),
+        _ if keeps => return Err("\"keep_ttl\" is only for a put without a revision".to_owned()),
+        ("require", None, None, Some(revision)) => Step::require(&record.key()?, Revision(revision)),
         ("require", .., None) => return Err("\"revision\" is missing; require compares the key's revision".to_owned()),
-        ("require-absent", None, None, None) => Verb::Require(Revision(0)),
-        ("get", None, None, None) => Verb::Get,
-        ("del", None, None, None) => Verb::Delete,
-        ("incr", None, None, None) => Verb::Increment(by.ok_or("\"by\" is missing; write the number to add")?, bounds),
+        ("require-absent", None, None, None) => Step::require(&record.key()?, Revision(0)),
+        ("get", None, None, None) => Step::get(&record.key()?),
+        ("del", None, None, None) => Step::delete(&record.key()?),
+        ("incr", None, None, None) => {
+            let by = by.ok_or("\"by\" is missing; write the number to add")?;
+            Step::increment(&record.key()?, by, at_least, at_most)
+        }
         _ => {
             return Err(format!("{name} has an extra field; only put has a value and ttl_ms, only require a revision"));
         }
     };
-    Statement::new(record.key()?, verb)
+    step.map_err(|error| error.message().to_owned())
 }
 
 /// Runs the transaction, and prints the result of each `get`, `put`, `del` and `incr`.
 pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Result<(), Exit> {
-    for write in script.statements.iter().filter(|one| !matches!(one.verb(), Verb::Get | Verb::Require(_))) {
-        check_key(&client, write.key()).await?;
-    }
-
     let transaction = statement::transaction(&script.statements);
     let committed = client.transact(transaction).await;
     let committed =
@@ -193,11 +187,12 @@ impl Script {
     fn failed(&self, error: Error) -> Exit {
         let is_of_counter = error.counter().is_some() || error.kind() == ErrorKind::Invalid;
         let cause = self.statements.iter().zip(&self.positions).find_map(|(statement, place)| {
-            let noun = match statement.verb() {
+            let noun = match statement {
                 _ if error.key() != Some(statement.key()) => return None,
-                Verb::Increment(..) if is_of_counter => "write",
-                Verb::PutKeepingTtl(_) if error.current().is_none() => "write",
-                Verb::Require(wanted) if !is_of_counter && *wanted != error.current().unwrap_or_default() => {
+                Step::Increment(_) if is_of_counter => "write",
+                Step::Write(_) if error.kind() == ErrorKind::Invalid => "write",
+                Step::Write(Mutation { put: Some((_, Lifetime::Kept)), .. }) if error.current().is_none() => "write",
+                Step::Require(_, wanted) if !is_of_counter && *wanted != error.current().unwrap_or_default() => {
                     "requirement"
                 }
                 _ => return None,
@@ -241,10 +236,8 @@ mod tests {
     fn lines_and_json_parse_the_same_in_any_encoding() {
         let expected = parse(LINES.as_bytes()).unwrap();
         assert_eq!(expected.positions, ["line 2", "line 3", "line 5", "line 6", "line 7"]);
-        assert_eq!(
-            expected.statements[3].verb(),
-            &Verb::Put("ü\n".into(), Some(std::time::Duration::from_millis(1_500)))
-        );
+        let put = Step::put(b"{a}y", "ü\n", Some(std::time::Duration::from_millis(1_500)), false);
+        assert_eq!(expected.statements[3], put.unwrap());
         for text in [LINES.to_owned(), OBJECTS.join("\n\n"), format!("\n[{}]\n", OBJECTS.join(",\n"))] {
             let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
             let wide: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -264,10 +257,7 @@ mod tests {
             (second(r#"{"key":"a"}"#), "line 3: \"op\" is missing"),
             (second(r#"{"op":"put","key":"a","value":"b","revision":1}"#), "line 3: put has an extra field"),
             (second(r#"{"op":"put","key":"a","value":"b","ttl":1}"#), "line 3: column 39: unknown field `ttl`"),
-            (
-                second(r#"{"op":"put","key":"a","value":"b","ttl_ms":1,"keep_ttl":true}"#),
-                "line 3: \"keep_ttl\" is only",
-            ),
+            (second(r#"{"op":"put","key":"a","value":"b","ttl_ms":1,"keep_ttl":true}"#), "line 3: the put both sets"),
             (second(r#"{"op":"require","key":"a","value":"b"}"#), "line 3: \"revision\" is missing"),
             (br#"[{"op":"get","key":"a"},{"op":"put","key":"a"}]"#.to_vec(), "element 2: the value is missing"),
         ] {

@@ -1,0 +1,85 @@
+//! One operation of a transaction, in the form that every front end produces.
+//!
+//! The Rust builders, the Python package, the statements of `kv txn` and the playground, and the JSON of HTTP and
+//! WebSockets only translate their syntax into a call of one of these constructors, which check every rule.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_core::{
+    command::{Increment, Lifetime, Mutation},
+    counter::Bounds,
+    types::{Key, Value},
+};
+
+use super::{
+    error::Result,
+    operation::{key_of, ttl_of},
+    types::Revision,
+};
+
+/// A valid requirement, read or write of one key in a transaction. Its constructors fail with `Invalid`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Requires the key to be at this revision. Revision 0 requires the key to be absent.
+    Require(Key, Revision),
+    /// Reads the key.
+    Get(Key),
+    /// Puts or deletes a key.
+    Write(Mutation),
+    /// Adds to a counter.
+    Increment(Increment),
+}
+
+impl Step {
+    /// Requires `key` to be at `revision`.
+    pub fn require(key: &[u8], revision: Revision) -> Result<Self> {
+        Ok(Self::Require(key_of(key)?, revision))
+    }
+
+    /// Reads `key`.
+    pub fn get(key: &[u8]) -> Result<Self> {
+        key_of(key).map(Self::Get)
+    }
+
+    /// Writes `key`, and either sets its time to live, keeps the existing one, or makes the key permanent.
+    pub fn put(key: &[u8], value: impl Into<Bytes>, ttl: Option<Duration>, keep_ttl: bool) -> Result<Self> {
+        let key = key_of(key)?;
+        Ok(Self::Write(Mutation { key, put: Some((Value::new(value.into())?, lifetime(ttl, keep_ttl)?)) }))
+    }
+
+    /// Deletes `key`.
+    pub fn delete(key: &[u8]) -> Result<Self> {
+        Ok(Self::Write(Mutation { key: key_of(key)?, put: None }))
+    }
+
+    /// Adds `by` to the counter `key`, unless the result would violate one of the inclusive bounds.
+    pub fn increment(key: &[u8], by: i64, at_least: Option<i64>, at_most: Option<i64>) -> Result<Self> {
+        Ok(Self::Increment(Increment { key: key_of(key)?, by, bounds: Bounds::new(at_least, at_most)? }))
+    }
+
+    /// Returns the key that the step operates on.
+    #[must_use]
+    pub fn key(&self) -> &[u8] {
+        match self {
+            Self::Require(key, _)
+            | Self::Get(key)
+            | Self::Write(Mutation { key, .. })
+            | Self::Increment(Increment { key, .. }) => key.as_bytes(),
+        }
+    }
+
+    /// Returns the size of the step's key and value, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Write(Mutation { put: Some((value, _)), .. }) => self.key().len() + value.as_bytes().len(),
+            _ => self.key().len(),
+        }
+    }
+}
+
+/// Validates a put's two options for its time to live.
+pub(crate) fn lifetime(ttl: Option<Duration>, keep_ttl: bool) -> Result<Lifetime> {
+    Ok(Lifetime::new(ttl.map(ttl_of).transpose()?, keep_ttl)?)
+}
