@@ -47,8 +47,9 @@ use kv_judge::{
 /// transactions (:append and :r) for strict serializability.
 ///
 /// Lines must be in real-time order. If their :time fields disagree, the history is rejected unless you pass --by-time
-/// or --by-line. A missing :value counts as nil, but a history in which every read or every write has none is rejected.
-/// If no operation succeeded, or all reads and compare-and-sets failed, the result is undecided.
+/// or --by-line. If they are not numbers, it needs --by-line. A missing :value counts as nil, but a history in which
+/// every read or every write has none is rejected. If no operation succeeded, or all reads and compare-and-sets failed,
+/// the result is undecided.
 ///
 /// Exit status: 0 all guarantees held, 1 one was violated, 2 undecided (not a pass), 3 the check could not be
 /// completed.
@@ -65,8 +66,8 @@ pub(crate) struct Arguments {
     /// processes must have used the same clock.
     #[arg(long)]
     by_time: bool,
-    /// Order the entries by their position in the file, even if their :time fields disagree. Use this if each process
-    /// has its own clock, for example.
+    /// Order the entries by their position in the file, even if their :time fields disagree or are not numbers. Use
+    /// this if each process has its own clock, for example.
     #[arg(long, conflicts_with = "by_time")]
     by_line: bool,
     /// Write a report with diagrams to this HTML file.
@@ -238,17 +239,12 @@ fn write_files(run: &Run, judged: &CheckResults, outcome: &Outcome, arguments: &
 }
 
 fn judge_jepsen(history: JepsenHistory, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
-    let JepsenHistory { registers, transactions, ignored_entries, missing_values, unreadable_times } = history;
+    let JepsenHistory { registers, transactions, ignored_entries, missing_values } = history;
     if !registers.is_empty() && (arguments.page.is_some() || arguments.edn.is_some()) {
         return Err("Jepsen register histories only get a text report; leave out --page and --edn".into());
     }
     if ignored_entries > 0 {
         print(&format!("ignored  {ignored_entries} nemesis entries or unrelated lines\n"));
-    }
-    if unreadable_times > 0 {
-        print(&format!(
-            "ignored  the :time of {unreadable_times} entries, which is not a number; line order is used instead\n"
-        ));
     }
     if missing_values > 0 {
         print(&format!("assumed  nil for {missing_values} entries without a :value\n"));

@@ -18,6 +18,7 @@ pub(super) struct Entry<'a> {
     pub(super) key: Option<Value<'a>>,
     /// The entry's `:time` field, if it is numeric. Jepsen uses nanoseconds, but other programs may use another unit.
     pub(super) time: Option<f64>,
+    /// Whether the entry has a `:time` field that is neither a number nor `nil`.
     pub(super) has_unreadable_time: bool,
 }
 
@@ -85,7 +86,7 @@ fn entry_of_map(map: Value<'_>, line: usize) -> Result<Entry<'_>, String> {
         value: value.unwrap_or(Value::Nil),
         key,
         time: number,
-        has_unreadable_time: time.is_some() && number.is_none(),
+        has_unreadable_time: number.is_none() && time.is_some_and(|time| time != Value::Nil),
     })
 }
 

@@ -43,8 +43,6 @@ pub struct JepsenHistory {
     pub ignored_entries: usize,
     /// Number of write invocations and read completions that have no `:value`, and are treated as `nil`.
     pub missing_values: usize,
-    /// Number of entries whose `:time` is not a number.
-    pub unreadable_times: usize,
 }
 
 /// An operation on a register in a Jepsen history.
@@ -101,7 +99,7 @@ impl fmt::Display for RegisterOperation {
 ///
 /// # Errors
 /// Fails at the first line that is malformed or doesn't fit any model, and on a completion without an invocation. Also
-/// fails if the text contains no operations, or if its timestamps contradict the order of its lines.
+/// fails if the text contains no operations, or if its timestamps are not numbers or contradict the order of its lines.
 pub fn read(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut pairing = HistoryBuilder::default();
     let other_lines = entries::for_each(text, &mut |entry| pairing.handle_line(&entry))?;
@@ -111,7 +109,7 @@ pub fn read(text: &str) -> Result<JepsenHistory, ReadError> {
 /// Parses a Jepsen history in line order, without checking its timestamps.
 ///
 /// # Errors
-/// Fails like [`read`], except for contradictory timestamps.
+/// Fails like [`read`], except for non-numeric or contradictory timestamps.
 pub fn read_by_line(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut pairing = HistoryBuilder::default();
     let other_lines = entries::for_each(text, &mut |entry| pairing.handle_line(&entry))?;
@@ -209,7 +207,6 @@ impl<'a> HistoryBuilder<'a> {
 
         self.events += 1;
         self.times.record(entry);
-        self.history.unreadable_times += usize::from(entry.has_unreadable_time);
         if matches!((entry.kind, entry.function), ("ok", "read") | ("invoke", "write")) {
             self.history.missing_values += usize::from(entry.is_missing_value);
             let first = self.without_values.entry(entry.function).or_insert(Some(entry.line));

@@ -103,6 +103,20 @@ fn times_that_contradict_the_lines_are_refused_in_any_unit() {
 }
 
 #[test]
+fn times_that_are_not_numbers_require_line_order() {
+    for time in [r#""2027-01-09T12:00:00Z""#, r#"#inst "2027-01-09T12:00:00Z""#, "[12 0]", "NaN"] {
+        let text = MAPS.replace(":time 12", &format!(":time {time}"));
+        let error = read(&text).unwrap_err();
+        assert_eq!(error.line, 2);
+        assert!(error.what.contains("--by-line"), "{error}");
+        assert!(read_by_line(&text).is_ok(), "{time}");
+    }
+    for time in ["nil", r#""12""#] {
+        assert!(read(&MAPS.replace(":time 12", &format!(":time {time}"))).is_ok(), "{time}");
+    }
+}
+
+#[test]
 fn operations_whose_times_touch_are_concurrent() {
     let history = read_by_time(&read_then_write([1.0, 2.0, 2.0, 3.0])).unwrap();
     let [read, write] = &history.registers[&None][..] else { panic!("{history:?}") };

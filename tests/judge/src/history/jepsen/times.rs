@@ -33,12 +33,17 @@ pub(super) struct TimeOrderCheck<'a> {
     /// up when an operation's completion has an earlier timestamp than an entry that was logged before the operation
     /// started.
     worst: Option<(f64, usize, usize)>,
+    /// The line number of the first entry whose timestamp is not a number.
+    first_unreadable: Option<usize>,
 }
 
 impl<'a> TimeOrderCheck<'a> {
     /// Records the next invocation or completion in the history.
     pub(super) fn record(&mut self, entry: &Entry<'a>) {
         let before_call = self.before_calls.remove(entry.process);
+        if entry.has_unreadable_time {
+            self.first_unreadable.get_or_insert(entry.line);
+        }
         let Some(time) = entry.time else { return };
 
         if entry.kind == "invoke" {
@@ -56,8 +61,14 @@ impl<'a> TimeOrderCheck<'a> {
         }
     }
 
-    /// Returns an error if the timestamps contradict the order of the entries by more than the tolerated clock skew.
+    /// Returns an error if a timestamp is not a number, or if the timestamps contradict the order of the entries by
+    /// more than the tolerated clock skew.
     pub(super) fn check(&self) -> Result<(), ReadError> {
+        if let Some(line) = self.first_unreadable {
+            let what = "expected a number as :time; if the lines are in real-time order, add --by-line";
+            return Err(ReadError { line, what: what.into() });
+        }
+
         let span = self.latest.zip(self.earliest).map_or(0.0, |((latest, _), earliest)| latest - earliest);
         match self.worst {
             Some((early, line, later_line)) if early > SLACK_NANOS_MAX.min(span * SLACK_SHARE_MAX) => {
