@@ -6,12 +6,18 @@ import functools
 import itertools
 import os
 import re
-import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 
 import kv_client
 
 _DELETES_AT_ONCE = 1_000
+
+# Options that only tune the connections of a Redis client, and are often left over from one. Every adapter ignores
+# them, in upper or lower case.
+_CONNECTION_TUNING = frozenset(
+    {"socket_timeout", "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options"}
+    | {"health_check_interval", "max_connections", "retry_on_timeout"}
+)
 
 
 @functools.cache
@@ -47,12 +53,20 @@ def check_tls(url: str, options: Mapping[str, object]) -> None:
             )
 
 
-def check_options(adapter: str, url: str, given: Mapping[str, object], known: Sequence[str]) -> None:
-    """Calls `check_tls`, and warns about unknown options. Their values are omitted, because they may be passwords."""
+def check_options(
+    place: str, url: str, given: Mapping[str, object], known: Collection[str], harmless: Collection[str] = ()
+) -> None:
+    """Raises `Invalid` for an unknown option, which may have been meant to select a cluster or isolate an application.
+
+    The error lists the `known` options. It omits values, because they may be passwords. `harmless` names the options
+    of the framework or its other backends that are safe to ignore. An option that is `None` counts as not given.
+    """
     check_tls(url, given)
-    if unknown := sorted(set(given) - set(known)):
-        message = f"{adapter} ignores {', '.join(unknown)}; its options are {', '.join(known)}"
-        warnings.warn(message, RuntimeWarning, stacklevel=2)
+    for name, value in given.items():
+        if not (value is None or name in known or name in harmless or name.lower() in _CONNECTION_TUNING):
+            raise kv_client.Invalid(
+                f"{place} has no option `{name}`; correct or remove it. The options are {', '.join(sorted(known))}"
+            )
 
 
 def delete_all(kv: kv_client.Client, keys: Iterator[bytes]) -> int:

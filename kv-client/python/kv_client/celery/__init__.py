@@ -11,8 +11,8 @@ and is not delivered to a second worker while the first is alive and can reach t
   truncated if necessary, and given a hash suffix.
 - A worker redeclares a queue that was deleted, and exits on a permanent error such as `Denied`. Sending a task that
   names a deleted queue also recreates the queue.
-- A broadcast without listeners, or a task for an exchange without bound queues, is dropped with a warning. If the
-  sender declared that exchange as a direct or topic exchange, `delay()` raises `NotFound` instead.
+- If a task's exchange routes it to no queue, `delay()` raises `NotFound`. Only a broadcast without listeners is
+  dropped, with a warning.
 - `Reject(requeue=True)` redelivers the task after a backoff of up to 2 s. Set `max_attempts` to `None` to allow
   unlimited attempts. A message that can't be decoded is logged and moves to the dead-letter queue immediately.
 - Delaying tasks in the cluster, stored revocations and the `NotFound` error require `task_protocol` 2.
@@ -25,9 +25,11 @@ and is not delivered to a second worker while the first is alive and can reach t
 
 Options:
 
-- The broker also accepts kombu's connection retry options, and the result backend accepts `global_keyprefix`. Other
-  options and queue arguments are ignored with a `RuntimeWarning`.
-- The broker's `global_keyprefix` and `queue_name_prefix` raise `Invalid`. Use `namespace` instead.
+- The broker also accepts kombu's connection retry options, and the result backend accepts `global_keyprefix`. Options
+  of other brokers that kv doesn't need, such as `confirm_publish` or a `visibility_timeout` up to `hold`, are ignored.
+- Any other option raises `Invalid`. Use `namespace` instead of the broker's `global_keyprefix` or `queue_name_prefix`.
+- Queue arguments such as `max_priority` raise `Invalid`. `x-queue-type` is ignored, as are `expires` and `message_ttl`
+  on a temporary queue.
 - `broker_use_ssl` and `redis_backend_use_ssl` raise `Invalid` unless the URL enables TLS.
 
 Revocations:
@@ -66,8 +68,11 @@ Chords that don't use polling (a "part" is a task in the chord's header):
 - A chord therefore works even if it outlasts `result_expires`, or if its parts set `ignore_result`. An unfinished chord
   expires after `result_chord_expires` (one year by default), and its body then never runs.
 
-Queues with `auto_delete`:
+Temporary queues:
 
+- These are queues with `auto_delete`, control queues even with `control_queue_durable`, and event queues whose
+  `event_queue_ttl` is at most 5 minutes. For a permanent event queue, set `event_queue_durable`, and set
+  `event_queue_ttl` and `event_queue_expires` to `None`.
 - Control, event and broadcast queues are deleted, with their messages, once all connections that declared them have
   closed. A task queue that you named yourself is kept while it contains tasks.
 - Another worker removes the bindings of an abandoned queue. For a task queue, it first waits at least one more `lease`

@@ -19,7 +19,7 @@ from kv_client import Client, DiskFull, Entry, Invalid, KvError, events
 from kv_client._shared import check_tls, masked
 from kv_client.celery.chords import Chords, tasks_of
 from kv_client.celery.clients import current_client, is_in_workers_loop, patient_in_worker
-from kv_client.celery.options import BACKEND_OPTIONS, namespace_of, warn_of_ignored
+from kv_client.celery.options import check_backend_options, namespace_of
 from kv_client.celery.queues import repeatable
 
 logger = logging.getLogger("kv_client.celery")
@@ -49,8 +49,8 @@ class Backend(KeyValueStoreBackend):
     def __init__(self, url: str | None = None, **options: Any) -> None:
         super().__init__(url=url, **options)
         own_options = self.app.conf.result_backend_transport_options or {}
-        check_tls(url or "", {"redis_backend_use_ssl": self.app.conf.redis_backend_use_ssl, **own_options})
-        warn_of_ignored(own_options.keys() - BACKEND_OPTIONS, "result_backend_transport_options")
+        check_tls(url or "", {"redis_backend_use_ssl": self.app.conf.redis_backend_use_ssl})
+        check_backend_options(url or "", own_options)
         namespace = namespace_of({**self.app.conf.broker_transport_options, **own_options})
 
         self._prefix = f"{namespace}/results/".encode()

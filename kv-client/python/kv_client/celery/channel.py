@@ -16,9 +16,9 @@ from kv_client._sync.consumers import hand_out
 from kv_client.celery import dead, revocations
 from kv_client.celery.calls import PAUSE_SECS, Feed, Verdict
 from kv_client.celery.clients import worker_app
-from kv_client.celery.options import warn_of_ignored
+from kv_client.celery.options import check_queue_arguments
 from kv_client.celery.publishing import Publish
-from kv_client.celery.queues import GROUP, Binding, Queues, is_control, repeatable
+from kv_client.celery.queues import GROUP, Binding, Queues, is_control, is_short_lived, repeatable
 
 if TYPE_CHECKING:
     from kv_client.celery.transport import Transport
@@ -68,9 +68,9 @@ class Channel(virtual.Channel):
         return {**arguments, **{name: value for name, value in options.items() if value is not None}}
 
     def _new_queue(self, queue: str, auto_delete: bool = False, arguments: Any = None, **_: Any) -> None:
-        if arguments and not is_control(queue):
-            warn_of_ignored(arguments, "the declaration of a queue")
-        self._transport.declarations.declare(queue, is_temporary=bool(auto_delete))
+        is_temporary = bool(auto_delete) or is_short_lived(queue, arguments or {})
+        check_queue_arguments(queue, arguments or {}, is_temporary=is_temporary)
+        self._transport.declarations.declare(queue, is_temporary=is_temporary)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         # A passive declaration must only check that the queue exists. With these options, kombu's implementation would

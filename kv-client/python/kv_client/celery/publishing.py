@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+import traceback
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -55,13 +56,12 @@ class Publish:
         if self._store_in_all(queues) or not (self._task or is_mandatory):
             return
 
-        # A broadcast may have no listeners. Celery doesn't declare broadcast exchanges, so assume that an unknown
-        # exchange is a fanout.
+        # Only a broadcast may have no listeners.
         declared = self._channel.state.exchanges.get(self._exchange, {})
-        exchange_type = bindings[0].exchange_type if bindings else declared.get("type", "fanout")
+        exchange_type = bindings[0].exchange_type if bindings else declared.get("type") or _sender_type(self._exchange)
         cause = f"no queue is bound to the exchange {self._exchange!r} for the routing key {self._routing_key!r}"
         if is_mandatory or exchange_type != "fanout":
-            raise NotFound(f"{cause}, so nothing was stored; declare the queue, or correct the route")
+            raise NotFound(f"{cause}, so nothing was stored; correct the route, or add `queue` to it to declare one")
         logger.warning("%s, so no worker gets the task %s", cause, self._task)
 
     def _matching(self, bindings: Iterable[Binding]) -> set[str]:
@@ -114,6 +114,22 @@ class Publish:
             self._queues.create(queue)
             topic.publish(self._envelope, delay=self._delay)
         return True
+
+
+def _sender_type(exchange: str) -> str | None:
+    """Returns an exchange's type according to the Celery call that is sending a task, or `None` if it is unknown.
+
+    Celery doesn't declare a `Broadcast` queue or its exchange, and passes only the exchange's name to kombu and to
+    signals. The call's own frame is thus the only place that distinguishes a broadcast from a mistyped exchange.
+    `current_app` won't do: it is a different application in most threads, and the queue may not be in `task_queues`.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_name == "send_task_message":
+            call = frame.f_locals
+            queues = [call.get("queue"), *call.get("queues", {}).values()]
+            exchanges: list[Any] = [call.get("exchange"), *(queue.exchange for queue in queues if queue)]
+            return next((one.type for one in exchanges if getattr(one, "name", None) == exchange), None)
+    return None
 
 
 def _delay_of(headers: dict[str, Any]) -> float | None:

@@ -39,14 +39,15 @@ from kv_client import (
 )
 from kv_client._blocking import run
 from kv_client.celery.clients import current_client, worker_app
-from kv_client.celery.options import QUEUE_OPTIONS, namespace_of
+from kv_client.celery.options import DEFAULT_HOLD_SECS, QUEUE_OPTIONS, namespace_of
 
 logger = logging.getLogger("kv_client.celery")
 
 GROUP = "workers"
 
 _TOPIC_NAME_MAX = 128
-_CONTROL_LIMITS: TopicOptions = {"max_messages": 10_000, "max_age": 300, "when_full": "drop_oldest"}
+_CONTROL_AGE_SECS = 300
+_CONTROL_LIMITS: TopicOptions = {"max_messages": 10_000, "max_age": _CONTROL_AGE_SECS, "when_full": "drop_oldest"}
 # Maximum number of queues cleaned up per sweep. A sweep blocks its worker, so the rest is left for the next sweep.
 _SWEPT_MAX = 16
 # How long a full disk is assumed to stay full. After that, a probe write with a short timeout checks again.
@@ -72,6 +73,16 @@ def is_control(queue: str) -> bool:
     return queue.endswith(".pidbox") or queue.startswith(("celeryev.", f"{app.conf.event_queue_prefix}."))
 
 
+def is_short_lived(queue: str, arguments: Mapping[str, Any]) -> bool:
+    """Returns whether a queue is temporary even without `auto_delete`.
+
+    With `control_queue_durable` or `event_queue_durable`, Celery relies on the broker to expire such a queue and its
+    messages. An event queue that asks to keep its events for longer than a temporary one would is not included.
+    """
+    ttl = arguments.get("message_ttl")
+    return queue.endswith(".pidbox") or (is_control(queue) and ttl is not None and ttl <= _CONTROL_AGE_SECS)
+
+
 def _is_private(queue: str) -> bool:
     """Returns whether a queue has a random name, as a `Broadcast` queue does, so that no later process will read it."""
     return re.fullmatch(r"(bcast\.|amq\.gen-)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", queue) is not None
@@ -95,7 +106,7 @@ class Queues:
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._url = url
         self.visibility: float = options.get("visibility", 30)
-        self.hold: float = options.get("hold", 24 * 3_600)
+        self.hold: float = options.get("hold", DEFAULT_HOLD_SECS)
         self.lease: float = options.get("lease", 60)
         self.revocation_ttl: float = options.get("revocation_ttl", 30 * 24 * 3_600)
 

@@ -113,8 +113,8 @@ class Transport(virtual.Transport):
         return self._url() if include_password else masked(self._url(), mask)
 
     def establish_connection(self) -> Any:
-        check_tls(self._url(), {"broker_use_ssl": self.client.ssl, **self.client.transport_options})
-        check_broker_options(self.client.transport_options)
+        check_tls(self._url(), {"broker_use_ssl": self.client.ssl})
+        check_broker_options(self._url(), self.client.transport_options)
 
         self.queues.kv.connect(timeout=None if is_patient() else self.client.connect_timeout or None)
         return super().establish_connection()

@@ -32,6 +32,13 @@ _VALUE_BYTES_MAX = 1 << 20
 _TTL_MAX = 100 * 365 * 24 * 3_600
 _TTL_MIN = 0.001
 
+_OPTIONS = ("prefix", "timeout", "IGNORE_EXCEPTIONS")
+# Options of other backends that only concern eviction, the Redis client, or the size of stored values.
+_HARMLESS_OPTIONS = frozenset(
+    {"MAX_ENTRIES", "CULL_FREQUENCY", "COMPRESSOR", "PICKLE_VERSION", "parser_class", "pool_class"}
+    | {"CLIENT_CLASS", "CONNECTION_POOL_CLASS", "CONNECTION_POOL_KWARGS", "PARSER_CLASS"}
+)
+
 
 class Cache(BaseCache):
     """A Django cache backend that stores its entries in kv. It never evicts entries.
@@ -48,7 +55,7 @@ class Cache(BaseCache):
         super().__init__(params)
         options = params.get("OPTIONS", {})
         self._url = url_of(server)
-        check_options("kv_client.django", self._url, options, known=("prefix", "timeout", "IGNORE_EXCEPTIONS"))
+        check_options("kv_client.django", self._url, options, _OPTIONS, _HARMLESS_OPTIONS)
         check_session_engine(type(self))
 
         self._kv = client_for(self._url, options.get("timeout"))

@@ -32,8 +32,13 @@ __all__ = ["BlobFile", "BlobFileSystem"]
 Info = dict[str, Any]
 
 # Options that libraries pass to every file system. They are ignored, because this file system has no event loop,
-# listing cache or directories to create.
-_GENERAL_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
+# listing cache or directories to create. `fsspec.open` also passes a file's buffering options to the file system, and
+# pandas retries with `anon` after a `PermissionError`.
+_HARMLESS_OPTIONS = frozenset(
+    {"asynchronous", "loop", "batch_size", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
+    | {"block_size", "cache_options", "cache_type", "default_block_size", "default_cache_type", "default_fill_cache"}
+    | {"anon"}
+)
 
 
 class BlobFileSystem(AbstractFileSystem):
@@ -83,8 +88,7 @@ class BlobFileSystem(AbstractFileSystem):
     def __init__(self, url: str = "", *, endpoints: str = "", timeout: float | None = None, **options: Any) -> None:
         if url and endpoints and url != endpoints:
             raise ValueError("the options url and endpoints differ; give only endpoints")
-        given = {name: value for name, value in options.items() if name not in _GENERAL_OPTIONS}
-        check_options("kvblob", endpoints or url, given, known=("endpoints", "timeout"))
+        check_options("kvblob", endpoints or url, options, ("endpoints", "timeout"), _HARMLESS_OPTIONS)
 
         super().__init__(**options)
         self._kv = client_for(endpoints or url, timeout)

@@ -2,8 +2,10 @@
 
 import time
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import celery
 import kombu
 import pytest
 from celery import Celery
@@ -105,30 +107,119 @@ def test_a_task_without_a_route_is_refused_and_a_broadcast_is_logged(app, produc
     assert "no worker gets the task work" in caplog.text
 
 
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_a_task_for_an_unknown_exchange_is_refused_until_a_queue_is_bound(app, app_kv, is_routed):
+    route = {"exchange": "shop", "routing_key": "order.new"}
+    app.conf.task_routes = {"work": route} if is_routed else None
+    options = {} if is_routed else route
+    with pytest.raises(NotFound, match="nothing was stored"):
+        app.send_task("work", **options)
+
+    with app.connection() as worker:
+        ORDERS(worker).declare()
+    app.send_task("work", **options)
+    assert depth(app_kv, "orders") == 1
+
+
 @pytest.mark.parametrize(
-    ("settings", "text"),
+    "route",
     [
-        ({"broker_transport_options": {"visibilty": 5}}, "visibilty"),
-        ({"result_backend_transport_options": {"master_name": "main"}}, "master_name"),
-        ({"task_queue_max_priority": 9}, "max-priority"),
+        {"queue": "all"},
+        {"queue": Broadcast("unlisted")},
+        {"exchange": "all", "routing_key": "any"},
+        {"exchange": kombu.Exchange("unlisted", "fanout"), "routing_key": "any"},
     ],
 )
-def test_a_setting_without_an_effect_gets_a_warning(app, settings, text):
+def test_a_broadcast_needs_no_listeners_in_any_thread(app, route, caplog):
+    app.conf.task_queues = [kombu.Queue("celery"), Broadcast("all")]
+    with ThreadPoolExecutor() as threads:
+        threads.submit(app.send_task, "work", **route).result()
+    assert "no worker gets the task work" in caplog.text
+
+
+def test_commands_replies_and_events_need_no_listeners(app, app_kv, producer):
+    app.control.shutdown()
+    app.control.mailbox(producer.connection)._publish_reply("pong", "reply.celery.pidbox", "gone", "ticket")
+    app.events.Dispatcher(producer.connection).send("worker-heartbeat")
+    assert app_kv.topics() == []
+
+
+needs_durable_queues = pytest.mark.skipif(celery.VERSION < (5, 6), reason="the settings are new in Celery 5.6")
+
+
+@needs_durable_queues
+@pytest.mark.parametrize("kind", ["control", "reply", "event"])
+def test_a_durable_control_or_event_queue_is_temporary(app, app_kv, kv_memory, producer, kind):
+    app.conf.update(control_queue_durable=True, control_queue_exclusive=False)
+    app.conf.update(event_queue_durable=True, event_queue_exclusive=False)
+    with app.connection() as connection:
+        queues = {
+            "control": app.control.mailbox.get_queue("one@test"),
+            "reply": app.control.mailbox.get_reply_queue(),
+            "event": app.events.Receiver(connection).queue,
+        }
+        queues[kind](connection).declare()
+        [topic] = app_kv.topics()
+        assert app_kv.topic(topic).describe().options["when_full"] == "drop_oldest"
+
+    kv_memory.advance(120)
+    producer.connection.transport.queues.sweep()
+    assert app_kv.topics() == []
+
+
+@needs_durable_queues
+def test_a_durable_event_queue_never_loses_events_that_it_was_asked_to_keep(app, app_kv, producer):
+    app.conf.update(event_queue_durable=True, event_queue_exclusive=False, event_queue_ttl=3_600)
+    with pytest.raises(Invalid, match="expires"):
+        app.events.Receiver(producer.channel).queue(producer.channel).declare()
+
+    app.conf.update(event_queue_ttl=None, event_queue_expires=None)
+    app.events.Receiver(producer.channel, node_id="7").queue(producer.channel).declare()
+    assert app_kv.topic("celery.celeryev.7").describe().options["when_full"] == "refuse"
+
+
+def test_a_task_queue_that_shares_the_event_prefix_is_not_temporary(app, app_kv):
+    app.conf.event_queue_prefix = "shop"
+    app.send_task("work", queue="shop.orders")
+    assert app_kv.topic("celery.shop.orders").describe().options["when_full"] == "refuse"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"broker_transport_options": {"visibility_timeout": 43_200, "confirm_publish": True, "socket_timeout": 5}},
+        {"broker_transport_options": {"visibility_timeout": 200_000, "hold": 200_000}},
+        {"broker_transport_options": {"global_keyprefix": "", "master_name": None}},
+        {"result_backend_transport_options": {"visibility_timeout": 43_200, "retry_policy": {"timeout": 5}}},
+        {"task_default_queue_type": "quorum"},
+    ],
+)
+def test_a_harmless_setting_of_another_broker_is_accepted(app, app_kv, settings):
     app.conf.update(settings)
-    with pytest.warns(RuntimeWarning, match=text), app.connection() as connection:
-        app.send_task("work", connection=connection)
+    app.send_task("work")
+    assert depth(app_kv, "celery") == 1
+
+
+def test_an_event_queue_with_an_unrecognized_name_is_accepted(app, producer):
+    app.events.Receiver(producer.channel, queue_prefix="monitor").queue(producer.channel).declare()
 
 
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
+        ({"broker_transport_options": {"name_space": "shop"}}, "name_space.*namespace"),
+        ({"broker_transport_options": {"visibility_timeout": 200_000}}, "visibility_timeout.*hold"),
+        ({"broker_transport_options": {"ssl": True}}, "ssl.*tls=ca.pem"),
+        ({"result_backend_transport_options": {"master_name": "main"}}, "master_name"),
+        ({"task_queue_max_priority": 9}, "max-priority.*a queue for each priority"),
+        ({"task_queues": [kombu.Queue("celery", message_ttl=60)]}, "message_ttl.*expires"),
         ({"broker_transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix.*namespace"),
         ({"broker_transport_options": {"queue_name_prefix": "shop"}}, "queue_name_prefix.*namespace"),
         ({"broker_use_ssl": True}, "broker_use_ssl.*tls=ca.pem"),
         ({"redis_backend_use_ssl": {"ssl_cert_reqs": 2}}, "redis_backend_use_ssl.*tls=ca.pem"),
     ],
 )
-def test_a_setting_for_isolation_or_encryption_is_never_ignored(app, app_kv, settings, text):
+def test_a_setting_that_kv_cannot_honour_is_refused(app, app_kv, settings, text):
     app.conf.update(settings)
     with pytest.raises(Invalid, match=text), app.connection() as connection:
         app.send_task("work", connection=connection)

@@ -113,10 +113,24 @@ ADAPTERS = {
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
-def test_an_unknown_option_gets_a_warning(shared_cluster, adapter):
-    with pytest.warns(RuntimeWarning, match="ignores password") as caught:
-        ADAPTERS[adapter](shared_cluster.url, password="secret")
-    assert "secret" not in str(caught[0].message)
+@pytest.mark.parametrize("option", ["password", "endpoint", "PREFIX"])
+def test_an_unknown_option_is_refused(shared_cluster, adapter, option):
+    with pytest.raises(kv_client.Invalid, match=f"no option `{option}`.*timeout") as caught:
+        ADAPTERS[adapter](shared_cluster.url, **{option: "secret"})
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize(
+    ("adapter", "options"),
+    [
+        ("django", {"CLIENT_CLASS": "django_redis.client.DefaultClient", "SOCKET_TIMEOUT": 5, "MAX_ENTRIES": 1_000}),
+        ("limits", {"socket_connect_timeout": 30, "password": None}),
+        ("fsspec", {"asynchronous": True, "anon": True, "block_size": 1 << 20, "skip_instance_cache": True}),
+    ],
+)
+def test_a_harmless_option_of_another_backend_is_accepted(shared_cluster, adapter, options):
+    assert not ADAPTERS[adapter](shared_cluster.url, **options)("absent/key")
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
