@@ -2,9 +2,9 @@
 //! are none. The cluster stores no state for subscribers.
 //!
 //! Invariant: a batch is only yielded after a later read confirms that the topic id and the last received message are
-//! unchanged. This lets a subscriber detect that offsets were reused after a deletion or a restore. If the messages
-//! arrive in the response to a long-poll request, the leader already made both checks on the state that it read them
-//! from.
+//! unchanged. This lets a subscriber detect that offsets were reused after a deletion, a restore or a recovery. If
+//! the messages arrive in the response to a long-poll request, the leader already made both checks on the state that it
+//! read them from.
 
 use std::{
     collections::VecDeque,
@@ -72,7 +72,7 @@ impl Topic {
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic doesn't exist, or `HistoryLost` if the start position predates a deletion or
-    /// restore of the topic.
+    /// restore of the topic, or follows messages that a recovery lost.
     pub fn subscribe(&self) -> Subscribe {
         Subscribe { topic: self.clone(), start: Start::Now }
     }
@@ -172,7 +172,10 @@ impl BatchReader for PartitionReader {
         if batch.as_ref().is_ok_and(|(_, end)| next < *end) {
             self.scheduler.requeue(number);
         } else {
-            self.scheduler.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1, Some(last_hash));
+            // A leader accepts any preceding message for a hash of 0. Send 1 instead, so that it returns no messages if
+            // the deleted message's offset was reused.
+            let last_hash = Some(last_hash.max(1));
+            self.scheduler.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1, last_hash);
         }
         Ok(batch?.0)
     }
@@ -362,8 +365,8 @@ fn item_of(partition: &Partition, offset: u64, entry: &Entry) -> Item {
 fn history_lost(topic: &Topic) -> Error {
     let name = topic.name();
     let message = format!(
-        "the position belongs to another topic, or {name} was restored or created anew since; subscribe from the \
-         start, or from now"
+        "the position belongs to another topic, or {name} was restored, recovered or created anew since; subscribe \
+         from the start, or from now"
     );
     Error::not_applied(ErrorKind::HistoryLost, message)
 }
