@@ -46,9 +46,17 @@ pub(crate) fn create_topic(
 }
 
 #[pyfunction]
-pub(crate) fn configure_topic(client: &Client, name: Text, options: &Bound<'_, PyDict>) -> PyResult<Call> {
+pub(crate) fn configure_topic(
+    client: &Client,
+    name: Text,
+    options: &Bound<'_, PyDict>,
+    only_new_messages: bool,
+) -> PyResult<Call> {
     let options = options_of(options)?;
     let topic = client.topic(name)?;
+    if only_new_messages {
+        return Ok(Call::done(async move { Ok(topic.configure_for_new_messages(&options).await?) }));
+    }
     Ok(Call::done(async move { Ok(topic.configure(&options).await?) }))
 }
 

@@ -33,7 +33,7 @@ class Topic:
     def create_if_absent(self, **options: Unpack[TopicOptions]) -> bool:
         """Creates the topic if it doesn't exist, and returns whether it was created.
 
-        An existing topic keeps its options.
+        An existing topic keeps its options, but gets those of the `groups` that it doesn't have yet.
         """
         return run(_native.create_topic(self._client, self.name, options, if_absent=True))
 
@@ -41,12 +41,16 @@ class Topic:
         """Returns the topic's options, its message counts, and the progress of its consumer groups."""
         return status_of(self.name, run(_native.describe_topic(self._client, self.name)))
 
-    def configure(self, **changes: Unpack[TopicLimits]) -> None:
-        """Changes the given options of the topic, and leaves the others unchanged."""
+    def configure(self, *, only_new_messages: bool = False, **changes: Unpack[TopicLimits]) -> None:
+        """Changes the given options of the topic, and leaves the others unchanged.
+
+        Stored messages keep their expiry times, so changing `max_age` raises `Invalid` unless the topic is empty or
+        `only_new_messages` is set.
+        """
         if fixed := sorted(changes.keys() & {"partitions", "groups", "ordered"}):
             raise Invalid(f"configure can't change {' and '.join(fixed)}")
         status = self.describe()
-        run(_native.configure_topic(self._client, self.name, {**status.options, **changes}))
+        run(_native.configure_topic(self._client, self.name, {**status.options, **changes}, only_new_messages))
 
     def delete(self) -> None:
         """Deletes the topic, including its messages and groups. If this raises `OutcomeUnknown`, call it again."""
@@ -160,7 +164,8 @@ class Topic:
     ) -> Consumer:
         """Joins a consumer group, whose consumers share the topic's messages.
 
-        A new group starts at the oldest stored message.
+        A new group starts at the oldest stored message. A queue that has groups raises `NotFound` for any other group,
+        until you add it with `Group.add` or `create_if_absent`.
 
         If this process dies, its messages are redelivered to other consumers after `visibility`. While the process is
         alive, it holds each message for up to `hold`. Each claim fetches at most `batch` messages and `max_bytes` bytes
@@ -172,7 +177,7 @@ class Topic:
         return Consumer(run(call), self.group(group), batch, visibility)
 
     def group(self, name: str) -> Group:
-        """Returns a handle to the consumer group with the given name. A group is created by its first consumer."""
+        """Returns a handle to the consumer group with the given name, without creating the group."""
         return Group(self._client, self.name, name)
 
     def __repr__(self) -> str:

@@ -32,7 +32,7 @@ class Topic:
     async def create_if_absent(self, **options: Unpack[TopicOptions]) -> bool:
         """Creates the topic if it doesn't exist, and returns whether it was created.
 
-        An existing topic keeps its options.
+        An existing topic keeps its options, but gets those of the `groups` that it doesn't have yet.
         """
         return await run(_native.create_topic(self._client, self.name, options, if_absent=True))
 
@@ -40,12 +40,16 @@ class Topic:
         """Returns the topic's options, its message counts, and the progress of its consumer groups."""
         return status_of(self.name, await run(_native.describe_topic(self._client, self.name)))
 
-    async def configure(self, **changes: Unpack[TopicLimits]) -> None:
-        """Changes the given options of the topic, and leaves the others unchanged."""
+    async def configure(self, *, only_new_messages: bool = False, **changes: Unpack[TopicLimits]) -> None:
+        """Changes the given options of the topic, and leaves the others unchanged.
+
+        Stored messages keep their expiry times, so changing `max_age` raises `Invalid` unless the topic is empty or
+        `only_new_messages` is set.
+        """
         if fixed := sorted(changes.keys() & {"partitions", "groups", "ordered"}):
             raise Invalid(f"configure can't change {' and '.join(fixed)}")
         status = await self.describe()
-        await run(_native.configure_topic(self._client, self.name, {**status.options, **changes}))
+        await run(_native.configure_topic(self._client, self.name, {**status.options, **changes}, only_new_messages))
 
     async def delete(self) -> None:
         """Deletes the topic, including its messages and groups. If this raises `OutcomeUnknown`, call it again."""
@@ -159,7 +163,8 @@ class Topic:
     ) -> Consumer:
         """Joins a consumer group, whose consumers share the topic's messages.
 
-        A new group starts at the oldest stored message.
+        A new group starts at the oldest stored message. A queue that has groups raises `NotFound` for any other group,
+        until you add it with `Group.add` or `create_if_absent`.
 
         If this process dies, its messages are redelivered to other consumers after `visibility`. While the process is
         alive, it holds each message for up to `hold`. Each claim fetches at most `batch` messages and `max_bytes` bytes
@@ -171,7 +176,7 @@ class Topic:
         return Consumer(await run(call), self.group(group), batch, visibility)
 
     def group(self, name: str) -> Group:
-        """Returns a handle to the consumer group with the given name. A group is created by its first consumer."""
+        """Returns a handle to the consumer group with the given name, without creating the group."""
         return Group(self._client, self.name, name)
 
     def __repr__(self) -> str:

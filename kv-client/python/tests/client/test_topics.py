@@ -19,6 +19,24 @@ def progress(topic):
     return group.waiting, group.pending, group.dead
 
 
+def test_a_new_maximum_age_needs_consent_while_messages_are_stored(queue):
+    queue.publish("job")
+    with pytest.raises(Invalid, match="only_new_messages=True"):
+        queue.configure(max_age=3_600.1)
+
+    queue.configure(max_age=3_600.1, only_new_messages=True)
+    queue.configure(max_attempts=3)
+    assert queue.describe().options["max_age"] == 3_600.1
+
+
+def test_a_queue_accepts_only_declared_groups(queue):
+    with pytest.raises(NotFound, match="has no group audit"):
+        queue.consume("audit")
+
+    assert not queue.create_if_absent(queue=True, groups=["audit"])
+    assert queue.consume("audit").claim() == []
+
+
 def test_a_topic_is_created_changed_and_deleted(kv, name):
     topic = kv.topic(name)
     topic.create(partitions=2, max_age=timedelta(hours=1), max_bytes=None, min_backoff=1, ordered=True)

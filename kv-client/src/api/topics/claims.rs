@@ -20,7 +20,7 @@ use futures_util::{
     future::{join_all, try_join_all},
 };
 use kv_core::{
-    topic::{Awaited, Claimed, Name, TopicAction, TopicResult},
+    topic::{Awaited, Claimed, Head, Name, TopicAction, TopicResult},
     types::{Ttl, VALUE_BYTES_MAX},
 };
 use tokio::{
@@ -35,7 +35,7 @@ use super::{
     scheduler::{BatchReader, PartitionScheduler, runtime_stopped_error},
     time_of, unexpected_result,
 };
-use crate::model::error::{Outcome, Result};
+use crate::model::error::{Error, ErrorKind, Outcome, Result};
 
 /// Number of empty responses, counted from the start of a consumer's `claim` call, after which the call returns an
 /// empty batch as soon as its wait time is up. A shard can send many empty responses while it skips over deleted
@@ -216,9 +216,13 @@ impl Claims {
     /// Checks which partitions have messages for the consumer group, and rebuilds the scheduler that picks the next
     /// partition to read. The partitions are added in random order.
     async fn poll_partitions(&mut self) -> Result<()> {
-        let mut numbers: Vec<_> = (0..self.claimer.layout.partitions.len()).collect();
+        let Claimer { group, layout, .. } = &*self.claimer;
+        let heads = try_join_all(layout.partitions.iter().map(|it| group.topic.head(it, layout.id))).await?;
+        self.claimer.check_group(&heads)?;
+
+        let mut numbers: Vec<_> = (0..heads.len()).collect();
         fastrand::shuffle(&mut numbers);
-        let found = try_join_all(numbers.iter().map(|number| self.claimer.join(*number))).await?;
+        let found = try_join_all(numbers.iter().map(|number| self.claimer.join(*number, &heads[*number]))).await?;
 
         self.scheduler = PartitionScheduler::default();
         self.claiming = None;
@@ -309,12 +313,29 @@ impl Claimer {
         TopicAction::Claim { group: self.name.clone(), count: count as u32, visibility: self.visibility }
     }
 
-    /// Registers the consumer group in partition `number` if it isn't registered yet. Returns whether the partition may
-    /// have messages to claim.
-    async fn join(&self, number: usize) -> Result<bool> {
+    /// Rejects the consumer group if the topic is a queue that has only other groups. A misspelt group would run every
+    /// job a second time, and the queue would then retain all later messages for it.
+    ///
+    /// One partition that lists the group is enough, because another client may be in the middle of adding it.
+    fn check_group(&self, heads: &[Head]) -> Result<()> {
+        let is_known = heads.iter().any(|head| head.groups.contains(&self.name));
+        let queue_with_groups = heads.iter().find(|head| head.limits.is_queue && !head.groups.is_empty());
+        let (false, Some(head)) = (is_known, queue_with_groups) else { return Ok(()) };
+
+        let (topic, group) = (self.group.topic.name(), &self.name);
+        let others = Vec::from_iter(head.groups.iter().map(Name::as_str)).join(", ");
+        let message = format!(
+            "the queue {topic} has no group {group}, only {others}; correct the name, or add a group that also \
+             receives every job with `kv topic add-group {topic} --group {group}`"
+        );
+        Err(Error::not_applied(ErrorKind::NotFound, message))
+    }
+
+    /// Registers the consumer group in partition `number` if that partition's `head` doesn't list it yet. Returns
+    /// whether the partition may have messages to claim.
+    async fn join(&self, number: usize, head: &Head) -> Result<bool> {
         let topic = &self.group.topic;
         let partition = &self.layout.partitions[number];
-        let head = topic.head(partition, self.layout.id).await?;
         if !head.groups.contains(&self.name) {
             topic.run(partition, self.layout.id, self.action(0)).await?;
         }

@@ -39,8 +39,12 @@ impl Topic {
     /// Joins a consumer group. The topic's messages are divided among the group's consumers. A new group starts at the
     /// oldest stored message.
     ///
+    /// An unknown group is created, unless the topic is a queue that already has groups. Add a further group to a queue
+    /// with [`Group::add`], or list it in the options of [`Self::create_if_absent`].
+    ///
     /// # Errors
-    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if the topic already has 32 other groups.
+    /// Fails with `NotFound` if the topic doesn't exist or is a queue that has only other groups, or `Invalid` if the
+    /// topic already has 32 other groups.
     pub fn consume(&self, group: impl AsRef<str>) -> Consume {
         Consume { group: self.group(group), visibility: VISIBILITY_DEFAULT, batch: 1, bytes_max: BYTES_DEFAULT }
     }

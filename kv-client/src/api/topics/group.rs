@@ -81,7 +81,7 @@ fn pause_of(pause: Duration) -> Result<Ttl> {
 }
 
 impl Topic {
-    /// Returns a handle to the consumer group with this name. The group is created when its first consumer joins.
+    /// Returns a handle to the consumer group with this name, without creating the group.
     #[must_use]
     pub fn group(&self, name: impl AsRef<str>) -> Group {
         Group { topic: self.clone(), name: name.as_ref().into() }

@@ -174,24 +174,58 @@ impl Topic {
         }
     }
 
-    /// Creates the topic if it doesn't exist, and returns whether it was created. An existing topic keeps its options.
+    /// Creates the topic if it doesn't exist, and returns whether it was created. An existing topic keeps its options,
+    /// but gets those groups in `options.groups` that it doesn't have yet.
     ///
     /// # Errors
-    /// Same as [`Self::create`], except for `Conflict`.
+    /// Same as [`Self::create`], except for `Conflict`, and as [`Group::add`](super::Group::add).
     pub async fn create_if_absent(&self, options: TopicOptions) -> Result<bool> {
-        ignore_error(ErrorKind::Conflict, self.create(options).await).map(|created| created.is_some())
+        if ignore_error(ErrorKind::Conflict, self.create(options.clone()).await)?.is_some() {
+            return Ok(true);
+        }
+
+        let mut has_changed = false;
+        for group in &options.groups {
+            has_changed |= self.group(group).add().await.map_err(|error| partial_failure(error, has_changed))?;
+        }
+        Ok(false)
     }
 
     /// Replaces all of the topic's options except `partitions`, `groups` and `is_ordered`. To change only some options,
     /// start from those returned by [`Self::describe`].
     ///
-    /// Messages that are already stored keep their expiry times. Lowering a limit doesn't drop any messages until the
-    /// next publish.
+    /// Lowering a size limit doesn't drop any messages until the next publish.
     ///
     /// # Errors
-    /// Fails with `NotFound` if the topic doesn't exist. After an error with an unknown outcome, some partitions may
-    /// still have the old options.
+    /// Fails with `NotFound` if the topic doesn't exist. Fails with `Invalid` if `max_age` would change while the topic
+    /// stores messages, because their expiry times are fixed; see [`Self::configure_for_new_messages`]. After an error
+    /// with an unknown outcome, some partitions may still have the old options.
     pub async fn configure(&self, options: &TopicOptions) -> Result<()> {
+        let age_max = options.limits()?.age_max;
+        let layout = self.read_layout(None).await?;
+        for partition in &layout.partitions {
+            // A missing partition has no messages, and the change itself reports it.
+            if let Some(head) = ignore_error(ErrorKind::NotFound, self.head(partition, layout.id).await)?
+                && head.limits.age_max != age_max
+                && (head.stored.count() > 0 || self.extra(partition, layout.id).await?.parked.count > 0)
+            {
+                return Err(invalid(format!(
+                    "the messages stored in {} would keep their old maximum age, so nothing was changed; wait until \
+                     the topic is empty, or change the age only for new messages: with --only-new-messages, \
+                     `only_new_messages=True` in Python, or `configure_for_new_messages` in Rust",
+                    self.name()
+                )));
+            }
+        }
+        self.configure_for_new_messages(options).await
+    }
+
+    /// Replaces the topic's options like [`Self::configure`], but accepts a different `max_age` while the topic stores
+    /// messages. Those messages keep their expiry times. All other options apply to the whole topic.
+    ///
+    /// # Errors
+    /// Same as [`Self::configure`], except that `max_age` can always change.
+    pub async fn configure_for_new_messages(&self, options: &TopicOptions) -> Result<()> {
         let limits = options.limits()?;
         let tuning = options.tuning()?;
         let layout = self.read_layout(None).await?;

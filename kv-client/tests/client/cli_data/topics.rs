@@ -306,7 +306,7 @@ fn dead_messages_are_managed_individually_and_show_their_reasons() {
 }
 
 #[test]
-fn a_new_group_other_options_and_a_new_age_are_pointed_out() {
+fn other_options_are_pointed_out_and_a_new_group_or_age_must_be_explicit() {
     let cluster = with_topic("--queue --group workers");
     cluster.ok("publish t job");
     let output_of = |line: &str| {
@@ -317,14 +317,18 @@ fn a_new_group_other_options_and_a_new_age_are_pointed_out() {
 
     assert_eq!(output_of("topic create t --queue --if-absent"), "");
     let other = output_of("topic create t --if-absent --group audit --max-attempts 3");
-    assert!(other.contains("max-attempts 10, a queue, no group audit"), "{other}");
-    assert!(output_of("topic change t --max-age 1d").contains("only to new messages"));
-    assert!(output_of("consume t --group wrokers --wait 0").contains("is new; t had only workers"));
-    assert_eq!(output_of("consume t --group workers --wait 0"), "");
-    assert_eq!(
-        [cluster.ok("topic add-group t --group audit"), cluster.ok("topic add-group t --group audit")],
-        ["1\n", "0\n"]
-    );
+    assert!(other.contains("max-attempts 10, a queue\n"), "{other}");
+    assert_eq!(cluster.ok("topic add-group t --group audit"), "0\n");
+
+    cluster.kv("topic change t --max-age 1d").fails(2, "--only-new-messages");
+    assert_eq!(output_of("topic change t --max-age 1d --only-new-messages"), "");
+    assert_eq!(output_of("topic change t --max-age 1d"), "");
+
+    for line in ["consume t --group mail", "consume t --group mail -- true"] {
+        cluster.kv(line).fails(3, "`kv topic add-group t --group mail`");
+    }
+    assert_eq!(cluster.ok("topic add-group t --group mail"), "1\n");
+    assert_eq!(cluster.ok("consume t --group mail --wait 0"), "job\n");
 }
 
 #[test]

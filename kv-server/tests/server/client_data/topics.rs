@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::{TryStreamExt, future::try_join_all};
 use kv_client::{
-    ErrorKind, Outcome, Transaction,
+    ErrorKind, KeyEntry, Outcome, Transaction,
     testing::Failure,
     topics::{
         Consumer, Delivery, Message, Position, Received, Start, Subscriber, Topic, TopicOptions, Verdict, WhenFull,
@@ -243,11 +243,77 @@ async fn a_restored_topic_voids_deliveries_and_positions(client: &Client) {
     let backup = client.scan_prefix("topics/copy/").await.unwrap();
     topic.publish("lost").await.unwrap();
     message(&mut subscriber).await;
-    try_join_all(backup.into_iter().map(|entry| client.put(entry.key, entry.value).into_future())).await.unwrap();
+    roll_back(client, backup).await;
     topic.publish_batch(["other", "next"]).await.unwrap();
     assert_refused(with_timeout(subscriber.next()).await.unwrap(), ErrorKind::HistoryLost, "restored");
     assert_refused(held.ack().await, ErrorKind::Conflict, "taken it back");
     assert_eq!(delivery(&mut consumer(&topic, "g").await).await.value, "kept");
+}
+
+async fn a_position_behind_deleted_messages_detects_reused_offsets(client: &Client) {
+    let topic = create(client, "reused", TopicOptions::default()).await;
+    let backup = client.scan_prefix("topics/reused/").await.unwrap();
+    topic.publish_batch(["lost"; 2]).await.unwrap();
+    topic.purge().await.unwrap();
+    let mut running = topic.subscribe().from(Start::Oldest).await.unwrap();
+    assert_eq!(running.next().await.unwrap().unwrap(), Received::Dropped { partition: 0, count: 2 });
+    let saved = topic.subscribe().await.unwrap().position().clone();
+
+    topic.publish("next").await.unwrap();
+    assert_eq!(message(&mut topic.subscribe().from(saved.clone()).await.unwrap()).await.value, "next");
+
+    roll_back(client, backup).await;
+    topic.publish_batch(["new"; 3]).await.unwrap();
+    assert_refused(topic.subscribe().from(saved).await, ErrorKind::HistoryLost, "recovered");
+    assert_refused(with_timeout(running.next()).await.unwrap(), ErrorKind::HistoryLost, "recovered");
+    topic.delete().await.unwrap();
+}
+
+/// Overwrites a topic's records with earlier ones. Like a recovery from copies, this keeps the topic's id.
+async fn roll_back(client: &Client, backup: Vec<KeyEntry>) {
+    let client = client.with_record_access();
+    try_join_all(backup.into_iter().map(|entry| client.put(entry.key, entry.value).into_future())).await.unwrap();
+}
+
+async fn a_queue_with_groups_refuses_other_groups(client: &Client) {
+    let queue = create(client, "typo", TopicOptions::queue().partitions(4)).await;
+    queue.publish("job").await.unwrap();
+    try_join_all((0..4).map(|_| queue.consume("workers").claims())).await.unwrap();
+
+    let advice = "only workers; correct the name, or add a group that also receives every job with `kv topic add-group";
+    assert_refused(queue.consume("worker").claim(Duration::ZERO).await, ErrorKind::NotFound, advice);
+    assert_refused(queue.consume("worker").work(async |_| Ok(())).await, ErrorKind::NotFound, advice);
+    assert_eq!(queue.describe().await.unwrap().options.groups, ["workers"]);
+
+    assert!(queue.group("added").add().await.unwrap());
+    assert!(!queue.create_if_absent(TopicOptions::queue().group("declared")).await.unwrap());
+    for group in ["workers", "added", "declared"] {
+        assert_eq!(delivery(&mut consumer(&queue, group).await).await.value, "job");
+    }
+
+    queue.configure(&TopicOptions::default()).await.unwrap();
+    assert_eq!(delivery(&mut consumer(&queue, "any").await).await.value, "job", "only a queue refuses groups");
+    queue.delete().await.unwrap();
+}
+
+async fn the_maximum_age_of_stored_messages_does_not_change(client: &Client) {
+    let options = TopicOptions::default().partitions(2).max_age(2 * HOUR);
+    let topic = create(client, "aged", options.clone().max_age(HOUR)).await;
+    topic.configure(&options).await.unwrap();
+
+    topic.publish("job").await.unwrap();
+    for max_age in [Some(HOUR), Some(3 * HOUR), None] {
+        let mut changed = options.clone().max_attempts(3).dedup_window(HOUR);
+        changed.max_age = max_age;
+        assert_refused(topic.configure(&changed).await, ErrorKind::Invalid, "configure_for_new_messages");
+    }
+    assert_eq!(topic.describe().await.unwrap().options, options);
+
+    let raised = options.max_age(3 * HOUR);
+    topic.configure_for_new_messages(&raised).await.unwrap();
+    assert_eq!(topic.describe().await.unwrap().options, raised);
+    topic.configure(&raised.max_attempts(3)).await.unwrap();
+    topic.delete().await.unwrap();
 }
 
 async fn mistakes_are_refused_with_their_cause(client: &Client) {
@@ -264,20 +330,21 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
     assert_refused(topic.publish_batch(["m"; 129]).await, ErrorKind::Invalid, "at most 128");
     assert_refused(topic.group("none").retry_dead().await, ErrorKind::NotFound, "no such group");
     topic.publish_batch([vec![], vec![1; (1 << 20) - 16]]).await.unwrap();
-    client.delete("topics/odd/{odd/0}m/00000000000000000000").await.unwrap();
+    let forger = client.with_record_access();
+    forger.delete("topics/odd/{odd/0}m/00000000000000000000").await.unwrap();
     assert_eq!((delivery(&mut consumer(&topic, "g").await).await.offset, depth(&topic).await), (1, 1));
     topic.publish_batch(["first", "second"]).await.unwrap();
     for value in ["first", "second"] {
         let claimed = topic.consume("g").visibility(HOUR).batch(2).max_bytes(1).claim(TIMEOUT).await.unwrap();
         assert!(matches!(&claimed[..], [one] if one.value == value && one.attempts() == 1), "{claimed:?}");
     }
-    client.put("topics/odd/{odd/0}head", "mine").await.unwrap();
+    forger.put("topics/odd/{odd/0}head", "mine").await.unwrap();
     assert_refused(topic.publish("m").await, ErrorKind::Invalid, "is corrupt");
     topic.delete().await.unwrap();
 
     topic.create(TopicOptions::default().partitions(2)).await.unwrap();
     let foreign = client.get("topics/news/{news/0}head").await.unwrap().unwrap();
-    client.put("topics/odd/{odd/1}head", foreign.value).await.unwrap();
+    forger.put("topics/odd/{odd/1}head", foreign.value).await.unwrap();
     for in_part in [topic.configure(&TopicOptions::queue()).await, topic.delete().await] {
         assert_eq!(in_part.unwrap_err().outcome(), Outcome::Unknown);
     }
@@ -293,6 +360,9 @@ async fn all(client: &Client) {
     Box::pin(increments_commit_with_their_transaction(client)).await;
     Box::pin(a_deleted_topic_ends_its_readers_and_leaves_nothing(client)).await;
     Box::pin(a_restored_topic_voids_deliveries_and_positions(client)).await;
+    Box::pin(a_position_behind_deleted_messages_detects_reused_offsets(client)).await;
+    Box::pin(a_queue_with_groups_refuses_other_groups(client)).await;
+    Box::pin(the_maximum_age_of_stored_messages_does_not_change(client)).await;
     Box::pin(mistakes_are_refused_with_their_cause(client)).await;
     assert_eq!(client.topics().await.unwrap(), ["brief", "copy", "full", "gone", "news", "outbox", "poison", "ring"]);
 }

@@ -38,6 +38,7 @@ async fn check_pages(client: &Client) {
     assert_eq!(queue.describe().await.unwrap().messages(), failed.len() as u64);
 
     // A new group starts from the stored offsets, so it would miss messages if a page were not read.
+    queue.group("successors").add().await.unwrap();
     assert_eq!(take(&queue, "successors", failed.len(), 1).await, failed);
 
     let (due, postponed): (Vec<_>, Vec<_>) = failed.into_iter().partition(|(offset, _)| offset % 4 == 1);

@@ -24,7 +24,7 @@ pub(crate) enum TopicCommand {
     New {
         #[command(flatten)]
         topic: Create,
-        /// Succeed if the topic already exists, leaving its options unchanged
+        /// Succeed if the topic already exists; it keeps its options, but missing groups are added
         #[arg(long)]
         if_absent: bool,
     },
@@ -44,6 +44,9 @@ pub(crate) enum TopicCommand {
         topic: String,
         #[command(flatten)]
         limits: Limits,
+        /// Apply --max-age only to new messages; without this flag, the age of a topic that has messages can't change
+        #[arg(long, requires = "max_age")]
+        only_new_messages: bool,
     },
     /// Delete a topic, including its messages and consumer groups
     Delete {
@@ -151,7 +154,9 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
             status if output.format == Format::Json => output.line(json!(TopicJson::of(&status))),
             status => output.line(status_lines(&status).join("\n")),
         },
-        TopicCommand::Change { topic, limits } => change(client.topic(topic), &limits, output).await,
+        TopicCommand::Change { topic, limits, only_new_messages } => {
+            change(client.topic(topic), &limits, only_new_messages, output).await
+        }
         TopicCommand::Delete { topic, yes } => {
             confirm(yes, &format!("Delete the topic {topic} with all its messages?"))?;
             client.topic(topic).delete().await?;
@@ -204,10 +209,11 @@ async fn rewind(topic: Topic, group: &str, to: Start, yes: bool, output: &Output
 
 async fn create(client: &Client, wanted: &Create, if_absent: bool, output: &Output) -> Result<(), Exit> {
     let topic = client.topic(&wanted.topic);
-    match topic.create(wanted.options()).await {
-        Ok(()) => return report(1, "topic", "created", output),
-        Err(error) if if_absent && error.kind() == ErrorKind::Conflict => {}
-        Err(error) => return Err(error.into()),
+    if !if_absent {
+        topic.create(wanted.options()).await?;
+    }
+    if !if_absent || topic.create_if_absent(wanted.options()).await? {
+        return report(1, "topic", "created", output);
     }
 
     // The topic exists, which is all the user asked for, so a failure to describe it does not fail the command.
@@ -218,7 +224,7 @@ async fn create(client: &Client, wanted: &Create, if_absent: bool, output: &Outp
             topic.name(),
             differences.join(", ")
         );
-        eprintln!("    `kv topic change` sets limits and times, and `kv topic add-group` adds a group.");
+        eprintln!("    `kv topic change` sets limits and times.");
     }
     report(0, "topic", "created", output)
 }
@@ -239,24 +245,18 @@ fn differences(wanted: &Create, present: &TopicOptions) -> Vec<String> {
     if wanted.ordered != present.is_ordered {
         differences.push(if present.is_ordered { "ordered" } else { "not ordered" }.to_owned());
     }
-    let missing = wanted.group.iter().filter(|group| !present.groups.contains(group));
-    differences.extend(missing.map(|group| format!("no group {group}")));
     differences
 }
 
-async fn change(topic: Topic, limits: &Limits, output: &Output) -> Result<(), Exit> {
+async fn change(topic: Topic, limits: &Limits, only_new_messages: bool, output: &Output) -> Result<(), Exit> {
     if *limits == Limits::default() {
         return Err(Exit::Usage("name a limit to change, as in --max-age 7d".to_owned()));
     }
-    let before = topic.describe().await?;
-    let options = limits.over(before.options.clone());
-    topic.configure(&options).await?;
-
-    if options.max_age != before.options.max_age && before.messages() > 0 {
-        let stored = count(before.messages(), "message");
-        eprintln!(
-            "kv: the new --max-age applies only to new messages. The limit stays as it was for the {stored} stored now."
-        );
+    let options = limits.over(topic.describe().await?.options);
+    if only_new_messages {
+        topic.configure_for_new_messages(&options).await?;
+    } else {
+        topic.configure(&options).await?;
     }
     report(1, "topic", "changed", output)
 }

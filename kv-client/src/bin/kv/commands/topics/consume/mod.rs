@@ -10,10 +10,10 @@ mod printing;
 
 use std::{ffi::OsString, time::Duration};
 
-use kv_client::{Client, admin::format::count, console, topics::Topic};
+use kv_client::{Client, admin::format::count, console};
 use kv_common::text;
 
-use crate::output::{Output, exit::Exit, shown};
+use crate::output::{Output, exit::Exit};
 
 /// Arguments of `kv consume`.
 #[derive(Debug, clap::Args)]
@@ -21,7 +21,7 @@ use crate::output::{Output, exit::Exit, shown};
 pub(crate) struct Consume {
     /// The topic to consume from
     topic: String,
-    /// The consumer group, whose members share the messages; a new group starts at the oldest message
+    /// The consumer group, whose members share the messages; a queue that has groups accepts only those
     #[arg(long)]
     group: String,
     /// Maximum number of commands to run concurrently, from 1 to 1024
@@ -76,8 +76,6 @@ fn parse_retry_delay(typed: &str) -> Result<Duration, String> {
 /// closed. Without `--wait`, keeps retrying through outages of any length.
 pub(crate) async fn run(client: Client, args: Consume, output: &Output) -> Result<(), Exit> {
     let topic = client.topic(&args.topic);
-    add_group(&topic, &args).await?;
-
     let failed = if args.command.is_empty() {
         printing::run(&topic, &args, output).await?
     } else {
@@ -90,27 +88,4 @@ pub(crate) async fn run(client: Client, args: Consume, output: &Output) -> Resul
             count(failed, "attempt")
         ))),
     }
-}
-
-/// Creates the consumer group if necessary, and warns if it is new and the topic already has other groups. A mistyped
-/// group name would otherwise silently consume all messages a second time, and a queue would retain every later message
-/// for that group.
-async fn add_group(topic: &Topic, args: &Consume) -> Result<(), Exit> {
-    let adding = async {
-        let is_new = topic.group(&args.group).add().await?;
-        if is_new { Ok(topic.describe().await?.options.groups) } else { Ok::<_, kv_client::Error>(Vec::new()) }
-    };
-    let mut others = match adding.await {
-        Err(error) if error.may_pass() && args.wait.is_none() => return Ok(()),
-        groups => groups?,
-    };
-
-    others.retain(|other| *other != args.group);
-    if !others.is_empty() {
-        let name = topic.name();
-        let group = shown(args.group.as_bytes());
-        eprintln!("kv: the group {group} is new; {name} had only {}", others.join(", "));
-        eprintln!("    If that is a mistake, run `kv topic remove-group {name} --group {group}`.");
-    }
-    Ok(())
 }
