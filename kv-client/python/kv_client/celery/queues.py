@@ -176,7 +176,7 @@ class Queues:
         topic = self.topic(queue)
         with repeatable(), suppress(NotFound):
             if not is_control(queue) and topic.describe().options.items() >= _CONTROL_LIMITS.items():
-                topic.configure(max_messages=None, max_age=None, when_full="refuse")
+                topic.configure(max_messages=None, max_age=None, when_full="refuse", only_new_messages=True)
 
     def size(self, queue: str) -> int | None:
         """Returns the number of messages not yet delivered to a worker, or `None` if the queue doesn't exist."""

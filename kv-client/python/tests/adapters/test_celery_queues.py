@@ -44,6 +44,7 @@ def test_a_temporary_queue_drops_no_task(app, app_kv, kv_memory, producer, queue
     topic = app_kv.topic(f"celery.{queue.name}")
     if is_of_0_1_3:
         topic.create(queue=True, groups=["workers"], max_messages=10_000, max_age=300, when_full="drop_oldest")
+        topic.publish("expires at the old age")
     queue(producer.channel).declare()
     app.send_task("work", queue=queue, producer=producer)
 
