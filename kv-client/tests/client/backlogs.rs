@@ -142,7 +142,7 @@ async fn a_subscriber_reads_a_long_backlog_even_if_every_scan_fails() {
 #[tokio::test(start_paused = true)]
 async fn a_subscriber_scans_a_long_backlog_and_reports_its_missing_messages() {
     let store = MemoryKv::new();
-    let client = store.client();
+    let client = store.client().with_record_access();
     let topic = topic_with_long_backlog(&client).await;
     let stored = client.scan_prefix("topics/news/{news/0}m/").await.unwrap();
 
@@ -226,7 +226,11 @@ async fn a_start_by_time_misses_nothing_before_delayed_messages_that_came_late()
     // Rewrite the timestamps as they would be after an outage from 15 ms to 30 ms.
     for (offset, time_ms) in [10, 30, 40, 20, 20, 20, 20, 20, 20].into_iter().enumerate() {
         let value = message_to_value(&TopicMessage { time_ms, ..TopicMessage::default() }).unwrap();
-        client.put(format!("topics/log/{{log/0}}m/{offset:020}"), value.as_bytes().clone()).await.unwrap();
+        client
+            .with_record_access()
+            .put(format!("topics/log/{{log/0}}m/{offset:020}"), value.as_bytes().clone())
+            .await
+            .unwrap();
     }
     for (time_ms, offset) in [(10, 0), (20, 1), (30, 1), (40, 2)] {
         let start = Start::Time(UNIX_EPOCH + Duration::from_millis(time_ms));
