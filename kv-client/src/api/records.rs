@@ -65,7 +65,7 @@ pub async fn check_writes(client: &Client, keys: &[Bytes], deadline: Instant) ->
 
 /// Fails if `prefix` selects some records of a topic or bucket, rather than the whole topic or bucket.
 pub(super) async fn check_prefix(client: &Client, prefix: &[u8]) -> Result<()> {
-    if is_inside(prefix) {
+    if !client.backend.has_record_access && is_inside(prefix) {
         let mut entries = client.scan(Keys::prefix(prefix)).consistency(Consistency::Linearizable).stream();
         while let Some(entry) = entries.next().await.transpose()? {
             check_entry(&entry.key, &entry.value)?;
