@@ -115,8 +115,10 @@ impl Frame for v1::ChangeUserRequest {
     const LISTS: &'static [List] = &[
         List { path: &[2, 1], items_max: DESCRIPTIONS_MAX },
         List { path: &[2, 2], items_max: DESCRIPTIONS_MAX },
+        List { path: &[2, 8], items_max: DESCRIPTIONS_MAX },
         List { path: &[3, 1], items_max: DESCRIPTIONS_MAX },
         List { path: &[3, 2], items_max: DESCRIPTIONS_MAX },
+        List { path: &[3, 8], items_max: DESCRIPTIONS_MAX },
         List { path: &[7, 1], items_max: DESCRIPTIONS_MAX },
     ];
 }

@@ -134,6 +134,8 @@ export interface Rights {
    */
   read?: readonly string[];
   write?: readonly string[];
+  /** The prefixes in `read` and `write` that deliberately end in a letter or digit. */
+  unterminated?: readonly string[];
   /** Individual keys that the holder may read. */
   readKeys?: readonly string[];
   writeKeys?: readonly string[];

@@ -39,7 +39,16 @@ const keys: Rule = (value, name) => {
 
 const RIGHTS = record(
   { user },
-  { all: flag, subscribe: topics, publish: topics, read: prefixes, write: prefixes, readKeys: keys, writeKeys: keys },
+  {
+    all: flag,
+    subscribe: topics,
+    publish: topics,
+    read: prefixes,
+    write: prefixes,
+    readKeys: keys,
+    writeKeys: keys,
+    unterminated: keys,
+  },
 );
 
 /** Trims and validates a ticket read from a file or a response. Errors never quote the input, which may be secret. */
@@ -63,9 +72,5 @@ export function ticketValue(rights: Rights): string {
   const isNarrow = Object.values(params).some((right) => Array.isArray(right) && right.length > 0);
   check(!(rights.all && isNarrow), "all", "the only right");
   check(toBytes(value).length <= MOST_RIGHTS_BYTES, "the rights", `at most ${MOST_RIGHTS_BYTES} bytes of JSON`);
-
-  const isOpen = [...(rights.read ?? []), ...(rights.write ?? [])].some((prefix) => /[\p{L}\p{N}]$/u.test(prefix));
-  const advice = 'given a final separator, since "a/7" also covers "a/71"; for one key use readKeys or writeKeys';
-  check(!isOpen, "each prefix in read and write", advice);
   return value;
 }

@@ -199,8 +199,6 @@ scripted("mistaken arguments throw, and send nothing", async (script, kv) => {
     [() => kv.get("a", { timeout: 60_001 }), /timeout/],
     [() => kv.get("a", { timeout: "5s" as never }), /a number of/],
     [() => kv.createTicket({ user: "ada", read: ["a/*"] }, { ttl: "1h" }), /plain prefix/],
-    [() => kv.createTicket({ user: "ada", read: ["a/7"] }, { ttl: "1h" }), /final separator/],
-    [() => kv.createTicket({ user: "ada", write: ["a/zoé"] }, { ttl: "1h" }), /final separator/],
     [() => kv.createTicket({ user: "ada", writeKeys: ["tickets/0"] }, { ttl: "1h" }), /outside/],
     [() => kv.createTicket({ user: "ada", all: true, readKeys: ["a"] }), /only right/],
     [async () => kv.topic("a").subscribe({} as never, (() => {}) as never), /first argument/],

@@ -218,6 +218,15 @@ test("a ticket names its sender, grants only its rights, and ends loops when it 
   await assert.rejects(kv.renewTicket(ticket, "1h"), { kind: "Conflict" });
 });
 
+test("a ticket's prefix ends in a separator, unless it is listed as unterminated", async () => {
+  const refusal = { kind: "Invalid", outcome: "NotApplied", message: /also covers/ };
+  await assert.rejects(kv.createTicket({ user: "ada", read: ["a/7"] }, { ttl: "1h" }), refusal);
+  await assert.rejects(kv.createTicket({ user: "ada", write: ["a/zoé"] }, { ttl: "1h" }), refusal);
+
+  const ticket = await kv.createTicket({ user: "ada", read: ["a/7"], unterminated: ["a/7"] }, { ttl: "1h" });
+  assert.equal(await client(ticket).get("a/71"), undefined);
+});
+
 test("a ticket names single keys", async () => {
   const rights = { user: "7", readKeys: ["p/7"], writeKeys: ["p/7"] };
   const holder = client(await kv.createTicket(rights, { ttl: "1h" }));

@@ -9,6 +9,7 @@ use kv_core::{
     codec::hex,
     range::KeyRange,
     topic::{Name, TOPICS},
+    users::check_new_prefix,
 };
 use ring::{
     digest::{SHA256, digest},
@@ -47,6 +48,9 @@ pub struct Rights {
     /// Individual keys that the holder may write.
     #[serde(alias = "writeKeys", skip_serializing_if = "Vec::is_empty")]
     pub write_keys: Vec<String>,
+    /// The prefixes in `read` and `write` that deliberately end in a letter or digit. This field grants nothing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unterminated: Vec<String>,
 }
 
 impl Rights {
@@ -79,6 +83,16 @@ impl Rights {
             return Err(format!("the key {key:?} is empty, or is under {TOPICS} or {TICKETS}; name another key"));
         }
         Ok(())
+    }
+
+    /// Checks that no prefix opens its neighbours. Unlike [`Rights::check`], this only applies to a ticket that is being
+    /// issued, so that stored tickets keep their meaning.
+    pub fn check_new_prefixes(&self) -> Result<(), String> {
+        let advice = "grant a single key instead, or list the prefix as `unterminated` if that is intended";
+        let mut prefixes = self.read.iter().chain(&self.write);
+        prefixes
+            .try_for_each(|prefix| check_new_prefix(prefix.as_bytes(), &self.unterminated))
+            .map_err(|mistake| format!("{mistake}, {advice}"))
     }
 
     /// Returns whether the holder may subscribe to `topic` and read its history.
@@ -138,4 +152,10 @@ pub fn key_of(ticket: &str) -> Result<String, String> {
         return Err("a ticket has 43 to 128 characters; give its whole text".to_owned());
     }
     Ok(TICKETS.to_owned() + &hex(digest(&SHA256, ticket.as_bytes()).as_ref()))
+}
+
+/// Returns whether `key` has the form that [`key_of`] produces.
+#[must_use]
+pub fn is_key(key: &[u8]) -> bool {
+    key.strip_prefix(TICKETS.as_bytes()).is_some_and(|hash| hash.len() == 64 && hash.iter().all(u8::is_ascii_hexdigit))
 }

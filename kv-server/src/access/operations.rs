@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use kv_client::ticket;
 use kv_core::{
     command::Transaction,
     error::Error,
@@ -17,7 +18,7 @@ use kv_core::{
     range::KeyRange,
     router::{renews_deliveries, renews_key},
     topic::TopicAction,
-    types::{Key, UserId},
+    types::{Key, UserId, Value},
     users::{Credential, Need, User, Users},
 };
 
@@ -99,6 +100,7 @@ impl<'a> Admission<'a> {
         let audit = &self.security.audit;
         let line = || self.audit_line(self.user.as_ref(), operation);
         self.begin(operation.required_permission(), operation.bytes(), is_renewal(operation), line)?;
+        check_new_tickets(operation).map_err(Error::invalid)?;
         let lines = match operation.required_permission() {
             Need::Read(_) | Need::ReadRange(_) if audit.is_enabled_for(Audited::Reads) => vec![audit.begin(line())],
             Need::Write(_) if audit.is_enabled_for(Audited::Writes) => vec![audit.begin(line())],
@@ -237,6 +239,24 @@ impl<'a> Admission<'a> {
                 written.map(|one| line(if one.put.is_some() { "transact_put" } else { "transact_delete" }, &one.key)),
             )
             .collect()
+    }
+}
+
+/// Checks the key prefixes of any WebSocket tickets that `operation` issues. Only the write can tell a new ticket from
+/// an existing one, and its error reaches the issuer instead of the ticket holder. A full restore is exempt.
+fn check_new_tickets(operation: &Operation) -> Result<(), String> {
+    let check = |key: &Key, value: Option<&Value>| match value.map(Value::as_bytes) {
+        // An application may keep its own data under the same prefix, so anything that isn't a ticket passes.
+        Some(json) if ticket::is_key(key.as_bytes()) && json.len() <= ticket::RIGHTS_BYTES_MAX => {
+            serde_json::from_slice::<ticket::Rights>(json).map_or(Ok(()), |rights| rights.check_new_prefixes())
+        }
+        _ => Ok(()),
+    };
+    match operation {
+        Operation::Write { write, .. } => check(&write.key, write.action.value()),
+        Operation::Transact(transaction) => (transaction.mutations.iter())
+            .try_for_each(|mutation| check(&mutation.key, mutation.put.as_ref().map(|(value, _)| value))),
+        _ => Ok(()),
     }
 }
 

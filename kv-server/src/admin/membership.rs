@@ -270,7 +270,7 @@ async fn execute(
 }
 
 /// Returns the cluster's feature level according to this node's shard map.
-fn level(shared: &Shared) -> Level {
+pub(super) fn level(shared: &Shared) -> Level {
     shared.view.map().map_or(Level::FIRST, |map| map.map().members.level)
 }
 

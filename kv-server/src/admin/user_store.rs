@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
     types::NodeId,
-    users::{AuditEvent, UserChange, UserChangeError, UserStoreCommand},
+    users::{AuditEvent, UserChange, UserChangeError, UserStoreCommand, check_new_prefix},
 };
 use kv_proto::{
     limits::CONFIRM_WAIT,
@@ -35,6 +35,29 @@ pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool
         .map_err(|error| error.with_outcome(Outcome::NotApplied))
 }
 
+/// Checks that granting `rights` to the user `name` adds no prefix that opens its neighbours. Prefixes that the user
+/// already has are exempt, so that a provisioning script can declare them again.
+pub(crate) async fn check_new_prefixes(
+    shared: &Arc<Shared>,
+    caller: &Caller,
+    name: &str,
+    rights: &v1::UserRights,
+) -> Result<(), Error> {
+    let check = |held: v1::UserRights| {
+        let new_read = rights.read.iter().filter(|prefix| !held.read.contains(prefix));
+        let mut new = new_read.chain(&rights.write).filter(|prefix| !held.write.contains(prefix));
+        new.try_for_each(|prefix| check_new_prefix(prefix, &rights.unterminated))
+    };
+    // Most grants pass whatever the user has, and need no read from the meta shard.
+    if check(v1::UserRights::default()).is_ok() {
+        return Ok(());
+    }
+
+    let user = read(shared, caller, false).await?.users.into_iter().find(|user| user.name == name);
+    check(user.and_then(|user| user.rights).unwrap_or_default())
+        .map_err(|mistake| Error::invalid(format!("{mistake}, or repeat it with --unterminated if that is intended")))
+}
+
 /// Applies a user change, and waits until all members confirm it or `deadline` passes. The response's `token` is left
 /// empty for the caller to fill in.
 pub(crate) async fn change(
@@ -49,6 +72,10 @@ pub(crate) async fn change(
     let line = caller.audit_line(&shared.security, &change.to_string());
     let event = event_of(shared, &line);
     let line = shared.security.audit.begin(line);
+    let old_token_until = match change {
+        UserChange::Rotate(_, _, overlap) if overlap > 0 => event.seconds.saturating_add(overlap),
+        _ => 0,
+    };
 
     let changing = async {
         if matches!(change, UserChange::Enable(..)) {
@@ -67,7 +94,7 @@ pub(crate) async fn change(
 
     let store = changed?;
     let unconfirmed = unconfirmed_members(shared, &store, deadline).await;
-    Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: store.enabled })
+    Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: store.enabled, old_token_until })
 }
 
 /// Records an admin operation in the audit log under the description `what`, then executes it. Pass `None` for a step

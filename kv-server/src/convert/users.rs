@@ -40,6 +40,7 @@ pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
             monitor: *monitor,
             admin: *admin,
             backup: *backup,
+            unterminated: Vec::new(),
         }),
         limits: Some(v1::UserLimits {
             operations: Some(operations),

@@ -20,7 +20,7 @@ use super::{
     tasks::{contact_list, disk_space, vitals},
 };
 use crate::{
-    admin::{cluster_events, socket},
+    admin::{cluster_events, old_tokens, socket},
     api::{grpc, http},
     config::{Config, Listeners, Sites},
     disk::FileGuard,
@@ -138,6 +138,7 @@ fn spawn_tasks(config: &Config, own: v1::JoinRequest, shared: &Arc<Shared>) {
     shared.spawn("the task that persists the user table", |shared| async move {
         shared.security.users.persist_changes(&shared.identity, &shared.stop).await;
     });
+    shared.spawn("the task that deletes expired tokens", old_tokens::delete_expired);
     shared.spawn("the new-administrator socket", socket::serve);
     shared.spawn("the disk space monitor", |shared| async move {
         disk_space::watch_disk(shared.guard.root(), &shared.inbox, &shared.metrics, &shared.faults).await;

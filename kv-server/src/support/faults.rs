@@ -66,7 +66,8 @@ impl Faults {
         self.state.disk_free_max.store(free_bytes, Ordering::Release);
     }
 
-    /// Makes the wall clock time in the node's status run ahead by the given duration. Zero removes the offset.
+    /// Makes the wall clock run ahead by the given duration: in the node's status, when the node records a backup's
+    /// time, and when it checks for expired tokens to delete. Zero removes the offset.
     pub fn advance_clock(&self, by: Duration) {
         self.state.clock_ahead_seconds.store(by.as_secs(), Ordering::Release);
     }

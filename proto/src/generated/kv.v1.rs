@@ -24,6 +24,11 @@ pub struct UserRights {
     /// Whether the user may take backups, which contain all keys and all users.
     #[prost(bool, tag = "7")]
     pub backup: bool,
+    /// The prefixes in `read` and `write` that deliberately end in a letter or digit. Any other such prefix is rejected,
+    /// unless the user already has it, because `tenant1` also covers `tenant10/`. This field grants nothing, and is not
+    /// stored.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub unterminated: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// A user's rate and connection limits, which each node enforces separately. 0 means unlimited. In an update, unset
 /// fields keep their current values.
@@ -100,6 +105,10 @@ pub struct ChangeUserResponse {
     /// Whether authentication is enabled.
     #[prost(bool, tag = "3")]
     pub enabled: bool,
+    /// After a token rotation with an overlap, the time at which the old token expires, in seconds since the Unix epoch by
+    /// the clock of the node that received the request. Otherwise 0.
+    #[prost(uint64, tag = "4")]
+    pub old_token_until: u64,
 }
 /// A request to list all users.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

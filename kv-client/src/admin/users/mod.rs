@@ -50,6 +50,9 @@ pub struct NewToken {
     pub token: Secret,
     /// The result of the user change that issued the token.
     pub changed: Changed,
+    /// After a rotation with an overlap, when the old token expires, by the clock of the node that received the
+    /// request. Nodes before release 0.1.9 don't report this time.
+    pub old_token_until: Option<SystemTime>,
 }
 
 /// The list of a cluster's users.
@@ -120,7 +123,8 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// Fails with `Invalid` if the name is already taken or not allowed, or if a prefix is empty.
+    /// Fails with `Invalid` if the name is already taken or not allowed, or if a prefix is empty or
+    /// [doesn't end in a separator](Rights::unterminated()).
     pub async fn add_user(&self, name: &str, rights: Rights) -> Result<NewToken> {
         self.change(name, Change::Add(rights.into_wire())).await
     }
@@ -128,7 +132,8 @@ impl Admin {
     /// Replaces a user's permissions. If the user loses any permission, their open calls are terminated.
     ///
     /// # Errors
-    /// Fails with `Invalid` if the user doesn't exist, or if no administrator would remain.
+    /// Fails with `Invalid` if the user doesn't exist, if no administrator would remain, or if a new prefix
+    /// [doesn't end in a separator](Rights::unterminated()).
     pub async fn set_rights(&self, name: &str, rights: Rights) -> Result<Changed> {
         Ok(self.change(name, Change::Rights(rights.into_wire())).await?.changed)
     }
@@ -210,7 +215,9 @@ impl Admin {
             .call_with_failover(message, true, |mut node, request| async move { node.change_user(request).await })
             .await?;
         let unconfirmed = response.unconfirmed.into_iter().map(NodeId).collect();
-        Ok(NewToken { token: Secret(response.token), changed: Changed { unconfirmed, is_enabled: response.enabled } })
+        let changed = Changed { unconfirmed, is_enabled: response.enabled };
+        let old_token_until = (response.old_token_until > 0).then(|| time(response.old_token_until));
+        Ok(NewToken { token: Secret(response.token), changed, old_token_until })
     }
 
     /// Sends a user management request, trying one node after another until the request succeeds, fails with a

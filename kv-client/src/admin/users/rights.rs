@@ -24,6 +24,9 @@ pub struct Rights {
     pub admin: bool,
     /// Whether the user may take backups.
     pub backup: bool,
+    /// The prefixes in `read` and `write` that deliberately end in a letter or digit. The cluster doesn't store this
+    /// field, so it is empty in a list of users.
+    pub unterminated: Vec<Bytes>,
 }
 
 impl Rights {
@@ -36,6 +39,14 @@ impl Rights {
     /// Allows reading and writing keys that start with `prefix`. The cluster rejects an empty prefix.
     pub fn write(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.write.push(Bytes::copy_from_slice(prefix.as_ref()));
+        self
+    }
+
+    /// Declares that `prefix`, as passed to [`read`](Self::read()) or [`write`](Self::write()), deliberately ends in a
+    /// letter or digit. The cluster otherwise rejects such a prefix, because `tenant1` also covers `tenant10/`, unless
+    /// the user already has it. This method grants nothing by itself.
+    pub fn unterminated(mut self, prefix: impl AsRef<[u8]>) -> Self {
+        self.unterminated.push(Bytes::copy_from_slice(prefix.as_ref()));
         self
     }
 
@@ -66,14 +77,14 @@ impl Rights {
     }
 
     pub(super) fn into_wire(self) -> v1::UserRights {
-        let Self { read, write, read_all, write_all, monitor, admin, backup } = self;
-        v1::UserRights { read, write, read_all, write_all, monitor, admin, backup }
+        let Self { read, write, read_all, write_all, monitor, admin, backup, unterminated } = self;
+        v1::UserRights { read, write, read_all, write_all, monitor, admin, backup, unterminated }
     }
 
     pub(super) fn from_wire(
-        v1::UserRights { read, write, read_all, write_all, monitor, admin, backup }: v1::UserRights,
+        v1::UserRights { read, write, read_all, write_all, monitor, admin, backup, unterminated }: v1::UserRights,
     ) -> Self {
-        Self { read, write, read_all, write_all, monitor, admin, backup }
+        Self { read, write, read_all, write_all, monitor, admin, backup, unterminated }
     }
 }
 

@@ -1,6 +1,9 @@
 //! Tests `kv ticket`.
 
-use kv_client::ticket::{Rights, key_of};
+use kv_client::{
+    ErrorKind, Outcome, Transaction,
+    ticket::{Rights, key_of},
+};
 
 use super::{Cluster, words};
 
@@ -61,4 +64,27 @@ fn a_ticket_names_single_keys_and_a_prefix_that_looks_like_one_is_rejected() {
     assert!(!stored("--read r/").contains("_keys"), "release 0.1.4 would refuse the ticket");
     cluster.kv("ticket issue ada --write w/7 --ttl 1h").fails(2, r#"also covers "w/71""#);
     assert_eq!(cluster.ok("count tickets/"), "2\n");
+}
+
+#[test]
+fn the_node_checks_the_prefixes_of_a_ticket_that_an_application_stores() {
+    const TOO_WIDE: &str = r#"{"user":"ada","read":["r/"],"write":["w/7"]}"#;
+    let cluster = Cluster::start();
+    let key = key_of(&"a".repeat(43)).unwrap();
+    cluster.runtime.block_on(async {
+        let client = cluster.nodes.client().await.unwrap();
+        let transaction = Transaction::new().put("other", "1").put(&key, TOO_WIDE);
+        for error in [client.put(&key, TOO_WIDE).await.unwrap_err(), client.transact(transaction).await.unwrap_err()] {
+            assert_eq!((error.kind(), error.outcome()), (ErrorKind::Invalid, Outcome::NotApplied));
+            assert!(error.to_string().contains(r#"also covers "w/71""#), "{error}");
+        }
+        assert!(client.get(&key).await.unwrap().is_none());
+
+        // An application may keep its own data under `tickets/`.
+        client.put("tickets/7", TOO_WIDE).await.unwrap();
+        client.put(&key, r#"{"seat":"7a","read":["yes"]}"#).await.unwrap();
+    });
+
+    cluster.ok("ticket issue ada --write w/7 --unterminated w/7 --ttl 1h");
+    cluster.kv("ticket issue ada --write w/7 --read r/7 --unterminated w/7 --ttl 1h").fails(2, r#""r/71""#);
 }

@@ -157,6 +157,16 @@ impl User {
 }
 
 impl Users {
+    /// Returns the next version of the user table, in which `tokens` are no longer among the old tokens. Returns `None`
+    /// if that changes nothing, as when several nodes ask to delete the same token.
+    pub(super) fn without_old_tokens(&self, tokens: &[TokenHash]) -> Option<Self> {
+        let mut users = self.by_name.clone();
+        for user in users.values_mut() {
+            Arc::make_mut(user).former.retain(|(token, _)| !tokens.contains(token));
+        }
+        (users != self.by_name).then(|| Self::new(self.version.saturating_add(1), self.is_on, users))
+    }
+
     /// Returns the user table that results from applying `change` at the Unix time `seconds`.
     ///
     /// # Errors

@@ -119,6 +119,10 @@ impl UserStoreCommand {
                 put_u8(&mut out, 4);
                 out.extend(audit_event.encode());
             }
+            Self::DeleteOldTokens(tokens) => {
+                put_u8(&mut out, 5);
+                put_list(&mut out, tokens, |out, token| out.extend(token.0));
+            }
         }
         out
     }
@@ -133,6 +137,7 @@ impl UserStoreCommand {
             2 => Self::Record(credential(reader)?, AuditEvent::decode(reader)?, reader.option(change)?),
             3 => Self::Restore(Arc::new(Users::decode(reader.bytes()?)?)),
             4 => Self::Event(AuditEvent::decode(reader)?),
+            5 => Self::DeleteOldTokens(list(reader, USERS_MAX * OLD_TOKENS_MAX, token)?),
             _ => return Err(CodecError("a known command for the user store")),
         })
     }

@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 pub use self::{
     change::{UserChange, UserChangeError},
-    permissions::{Need, PREFIXES_MAX, Rights},
+    permissions::{Need, PREFIXES_MAX, Rights, check_new_prefix},
     user_store::{AUDIT_EVENT_BYTES_MAX, AUDIT_EVENTS_MAX, AuditEvent, UserStore, UserStoreCommand},
 };
 use crate::model::types::UserId;

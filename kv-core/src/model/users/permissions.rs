@@ -88,6 +88,25 @@ impl Rights {
     }
 }
 
+/// Checks that a newly granted key prefix doesn't open its neighbours, as `tenant1` would open `tenant10/`. The rule
+/// applies to users and WebSocket tickets alike.
+///
+/// A prefix must not end in a letter or digit, unless it is listed in `unterminated`. Stored grants may break this rule
+/// and keep their meaning, so it is never checked when a log entry is applied or a grant is used.
+///
+/// # Errors
+/// Returns a description of the mistake, to which the caller adds how to list a prefix as unterminated.
+pub fn check_new_prefix(prefix: &[u8], unterminated: &[impl AsRef<[u8]>]) -> Result<(), String> {
+    let text = String::from_utf8_lossy(prefix);
+    if !text.ends_with(char::is_alphanumeric) || unterminated.iter().any(|listed| listed.as_ref() == prefix) {
+        return Ok(());
+    }
+    let neighbour = format!("{text}1");
+    Err(format!(
+        "the prefix {text:?} also covers {neighbour:?}, so nothing was granted; end it with a separator such as /"
+    ))
+}
+
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let roles = [(self.admin, "admin"), (self.monitor, "monitor"), (self.backup, "backup")];

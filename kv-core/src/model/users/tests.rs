@@ -97,6 +97,34 @@ fn an_old_token_is_valid_until_the_overlap_ends() {
 }
 
 #[test]
+fn a_deleted_old_token_is_invalid_at_any_time_and_deleting_it_again_changes_nothing() {
+    let mut user_store = user_store();
+    for number in [7, 8] {
+        change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([number; 32]), 50)).unwrap();
+    }
+    let version = user_store.users.version();
+
+    let command = UserStoreCommand::DeleteOldTokens(vec![TokenHash([2; 32]), TokenHash([8; 32])]);
+    assert_eq!(command.encode(), [&[5, 2][..], &[2; 32], &[8; 32]].concat());
+    assert_eq!(UserStoreCommand::decode(&mut Reader::new(command.encode().into())).as_ref(), Ok(&command));
+    for _ in 0..2 {
+        user_store.apply(&command).unwrap();
+        assert_eq!(known(&user_store, 0), [1, 7, 8]);
+        assert_eq!(user_store.users.version(), version + 1);
+    }
+}
+
+#[test]
+fn a_new_prefix_ends_in_a_separator_or_is_listed_as_unterminated() {
+    for prefix in ["", "a/", "a.", "a:", "key-", "a\0", "listed"] {
+        assert_eq!(check_new_prefix(prefix.as_bytes(), &["listed"]), Ok(()));
+    }
+    for prefix in [&b"tenant1"[..], b"a/b", "zoé".as_bytes(), b"\xffa", b"listed1"] {
+        assert!(check_new_prefix(prefix, &["listed"]).is_err(), "{prefix:?}");
+    }
+}
+
+#[test]
 fn the_table_and_the_audit_log_stay_within_their_limits() {
     let mut user_store = user_store();
     let long = Rights { read: vec![vec![0; 4_096].into(); PREFIXES_MAX], ..Rights::default() };

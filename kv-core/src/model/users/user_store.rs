@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Credential, Need, UserChange, UserChangeError, Users};
+use super::{Credential, Need, TokenHash, UserChange, UserChangeError, Users};
 use crate::model::{level::Level, types::NodeId};
 
 /// Maximum number of audit events that the user store retains. Beyond that, the oldest event is evicted.
@@ -53,6 +53,9 @@ pub enum UserStoreCommand {
     /// Records an audit event that no user request caused, unless the audit log already has an event with the same
     /// description. Requires the feature level [`Level::CLUSTER_EVENTS`].
     Event(AuditEvent),
+    /// Deletes old tokens whose overlap has ended, so that setting a clock back can't make them valid again. Unknown
+    /// and current tokens are ignored. Requires the feature level [`Level::TOKEN_DELETION`].
+    DeleteOldTokens(Vec<TokenHash>),
 }
 
 impl UserStoreCommand {
@@ -66,6 +69,7 @@ impl UserStoreCommand {
             }
             Self::Restore(users) => users.iter().any(|user| user.rights.backup),
             Self::Event(_) => return Level::CLUSTER_EVENTS,
+            Self::DeleteOldTokens(_) => return Level::TOKEN_DELETION,
         };
         if has_backup_permission { Level::BACKUP_RIGHT } else { Level::MEMBERS }
     }
@@ -110,6 +114,11 @@ impl UserStore {
             }
             UserStoreCommand::Event(audit_event) if !self.has(&audit_event.what) => return Ok(self.push(audit_event)),
             UserStoreCommand::Event(_) => {}
+            UserStoreCommand::DeleteOldTokens(tokens) => {
+                if let Some(users) = self.users.without_old_tokens(tokens) {
+                    self.users = Arc::new(users);
+                }
+            }
         }
         Ok(Vec::new())
     }

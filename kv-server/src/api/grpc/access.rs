@@ -44,7 +44,11 @@ impl AccessService {
         let caller = Caller::of(request.extensions());
         let deadline = deadline_of(&request);
         with_metrics(&self.shared, async {
-            let (token, change) = change_of(request.into_inner())?;
+            let request = request.into_inner();
+            if let Some(Change::Add(rights) | Change::Rights(rights)) = &request.change {
+                user_store::check_new_prefixes(&self.shared, &caller, &request.name, rights).await?;
+            }
+            let (token, change) = change_of(request)?;
             Ok(v1::ChangeUserResponse { token, ..user_store::change(&self.shared, &caller, change, deadline).await? })
         })
         .await

@@ -178,7 +178,7 @@ async fn a_revoked_user_loses_the_cache_and_a_partly_permitted_user_bypasses_it(
     let client = cached(&cluster).token(user.token.reveal()).connect().await.unwrap();
     hit(&client, "near/a", None).await;
     hit(&client, "near/b", None).await;
-    admin.set_rights("app", Rights::default().write("near/b")).await.unwrap();
+    admin.set_rights("app", Rights::default().write("near/b").unterminated("near/b")).await.unwrap();
     let for_ever = Consistency::Bounded(Duration::MAX);
     with_timeout(async {
         while client.near_cache_statistics().failures == 0 || client.get("near/a").consistency(for_ever).await.is_ok() {

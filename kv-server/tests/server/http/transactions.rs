@@ -183,7 +183,12 @@ async fn steps_bodies_and_answers_have_limits() {
 async fn a_user_needs_permission_for_every_step() {
     let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
     cluster.client().await.unwrap().topic("t").create(Default::default()).await.unwrap();
-    let user = add_user(&cluster, "user", Rights::default().write("a").read("seen").read("topics/")).await;
+    let user = add_user(
+        &cluster,
+        "user",
+        Rights::default().write("a").unterminated("a").read("seen").unterminated("seen").read("topics/"),
+    )
+    .await;
     Caller::of(&cluster, 1).send(TRANSACT, PUT).await.assert_refused(401, "");
 
     for (list, step) in [

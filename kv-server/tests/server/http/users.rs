@@ -85,7 +85,7 @@ async fn a_revoked_user_loses_its_watch_its_wait_and_its_open_connection() {
 #[tokio::test]
 async fn the_ids_of_events_count_for_a_users_bytes() {
     let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
-    let reader = add_user(&cluster, "reader", Rights::default().read("a")).await;
+    let reader = add_user(&cluster, "reader", Rights::default().read("a").unterminated("a")).await;
     let client = cluster.client().await.unwrap();
     let (_, begin) = reader.watch("key=a").await;
     futures_util::future::try_join_all((0..900).map(|_| client.put("a", "").into_future())).await.unwrap();

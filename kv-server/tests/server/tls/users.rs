@@ -78,7 +78,7 @@ async fn revoking_permissions_ends_open_streams() {
         let maps = watcher.watch_topology(app.request(v1::WatchTopologyRequest::default())).await.unwrap().into_inner();
         let admin = admin(&cluster);
         let changed =
-            if revokes { admin.revoke_user("app").await } else { admin.set_rights("app", writes("a/1")).await };
+            if revokes { admin.revoke_user("app").await } else { admin.set_rights("app", writes("a/1/")).await };
         assert_eq!(changed.unwrap().unconfirmed, []);
         assert_eq!([app.is_known(&cluster, 1).await, app.is_known(&cluster, 2).await], [!revokes; 2]);
         let ends = async {
@@ -131,8 +131,8 @@ async fn a_corrupt_users_file_grants_nothing_and_an_admin_is_added_through_the_d
 #[tokio::test]
 async fn a_node_that_joins_has_the_users_and_a_session_stays_its_owners_through_it() {
     let mut cluster = start(1).await;
-    let owner = Caller::add_user(&cluster, "a", writes("k")).await;
-    let other = Caller::add_user(&cluster, "b", writes("k")).await;
+    let owner = Caller::add_user(&cluster, "a", writes("k").unterminated("k")).await;
+    let other = Caller::add_user(&cluster, "b", writes("k").unterminated("k")).await;
     let node = cluster.join().await.unwrap();
     assert!(!Caller::named(cluster.certificates().unwrap(), &[]).is_known(&cluster, node).await);
     let mut kv = owner.kv(&cluster, node).await;
@@ -155,7 +155,7 @@ async fn tokens_rotate_and_a_node_may_ask_for_a_certificate_beside_them() {
         config.tls.as_mut().unwrap().client_certificates = ClientCertificates::Required
     };
     let cluster = TestCluster::start_secure_with(1, None, required).await.unwrap();
-    let mut tokens = vec![admin(&cluster).add_user("app", writes("a")).await.unwrap().token];
+    let mut tokens = vec![admin(&cluster).add_user("app", writes("a").unterminated("a")).await.unwrap().token];
     assert!(!Caller::with_token(&cluster, tokens[0].reveal()).is_known(&cluster, 1).await);
     for (overlap, valid) in [(86_400, &[true, true][..]), (0, &[false, false, true])] {
         tokens.push(admin(&cluster).rotate_token("app", Duration::from_secs(overlap)).await.unwrap().token);
@@ -163,4 +163,50 @@ async fn tokens_rotate_and_a_node_may_ask_for_a_certificate_beside_them() {
             assert_eq!(client(&cluster, token.reveal()).get("a").await.is_ok(), *is_valid);
         }
     }
+}
+
+#[tokio::test]
+async fn a_token_that_expired_on_one_node_stays_invalid_on_all_after_the_clock_is_set_back() {
+    const DAY: Duration = Duration::from_hours(24);
+    let cluster = start(2).await;
+    let expiring = Caller::add_user(&cluster, "expiring", writes("a/")).await;
+    let lasting = Caller::add_user(&cluster, "lasting", writes("a/")).await;
+    let rotated = admin(&cluster).rotate_token("expiring", DAY).await.unwrap();
+    let act = admin(&cluster).acts().await.unwrap().pop().unwrap();
+    assert_eq!(rotated.old_token_until, Some(act.time + DAY));
+    admin(&cluster).rotate_token("lasting", 3 * DAY).await.unwrap();
+    assert!(expiring.is_known(&cluster, 2).await);
+
+    cluster.faults(2).unwrap().advance_clock(2 * DAY);
+    until(async || !expiring.is_known(&cluster, 2).await).await;
+    cluster.faults(2).unwrap().advance_clock(Duration::ZERO);
+
+    until(async || !expiring.is_known(&cluster, 1).await).await;
+    assert!(!expiring.is_known(&cluster, 2).await);
+    assert!(lasting.is_known(&cluster, 2).await);
+}
+
+#[tokio::test]
+async fn a_prefix_that_opens_its_neighbours_is_granted_only_on_purpose_and_is_then_kept() {
+    let cluster = start(1).await;
+    let admin = admin(&cluster);
+    let error = admin.add_user("app", writes("tenant1")).await.unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Invalid, Outcome::NotApplied));
+    assert!(error.to_string().contains(r#"also covers "tenant11""#), "{error}");
+
+    let declared = || writes("tenant1").read("price");
+    admin.add_user("app", declared().unterminated("tenant1")).await.unwrap_err();
+    admin.add_user("app", declared().unterminated("tenant1").unterminated("price")).await.unwrap();
+
+    // The stored user is now the same as one that an earlier release added.
+    let error = admin.add_user("app", declared()).await.unwrap_err();
+    assert!(error.to_string().contains("already exists"), "{error}");
+    admin.set_rights("app", declared().write("other/")).await.unwrap();
+    let token = admin.rotate_token("app", Duration::ZERO).await.unwrap().token;
+    client(&cluster, token.reveal()).put("tenant10/a", "1").await.unwrap();
+
+    admin.add_user("other", declared()).await.unwrap_err();
+    admin.set_rights("app", declared().write("tenant12")).await.unwrap_err();
+    admin.set_rights("app", declared().write("price")).await.unwrap_err();
+    admin.set_rights("app", Rights::default().read("tenant1")).await.unwrap();
 }

@@ -201,7 +201,8 @@ pub(super) fn user_commands() -> Vec<Command> {
         user_changes().map(|change| UserStoreCommand::Record(credential(), AuditEvent::default(), Some(change)));
     let all = records
         .into_iter()
-        .chain([UserStoreCommand::Restore(users().into()), UserStoreCommand::Read(Credential::Token(TOKEN), 1)]);
+        .chain([UserStoreCommand::Restore(users().into()), UserStoreCommand::Read(Credential::Token(TOKEN), 1)])
+        .chain([UserStoreCommand::DeleteOldTokens(vec![TOKEN])]);
     all.map(|command| Command::Cluster(ClusterCommand::UserStore(command.into()).into()))
         .chain([Command::OpenSession(UserId(5))])
         .collect()

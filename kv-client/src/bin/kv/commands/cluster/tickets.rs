@@ -64,6 +64,9 @@ pub(crate) struct Issue {
     /// Allow writing exactly this key
     #[arg(long = "write-key", alias = "write-keys", value_name = "KEY")]
     write_keys: Vec<String>,
+    /// Accept this prefix of --read or --write although it ends in a letter or digit
+    #[arg(long, value_name = "PREFIX")]
+    unterminated: Vec<String>,
     /// How long the ticket is valid; required unless --all is given
     #[arg(long, value_name = "DURATION", value_parser = console::ttl, required_unless_present = "all")]
     ttl: Option<Duration>,
@@ -92,13 +95,13 @@ pub(crate) async fn run(common: &Common, command: TicketCommand, output: &Output
 }
 
 async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Exit> {
-    let Issue { user, all, subscribe, publish, read, write, read_keys, write_keys, ttl } = wanted;
+    let Issue { user, all, subscribe, publish, read, write, read_keys, write_keys, unterminated, ttl } = wanted;
     if !all && [&subscribe, &publish, &read, &write, &read_keys, &write_keys].iter().all(|right| right.is_empty()) {
         let advice = "the ticket would allow nothing; give a right such as --subscribe, --read-key or --all";
         return Err(Exit::Usage(advice.to_owned()));
     }
 
-    let rights = Rights { user, all, subscribe, publish, read, write, read_keys, write_keys };
+    let rights = Rights { user, all, subscribe, publish, read, write, read_keys, write_keys, unterminated };
     rights.check().map_err(Exit::Usage)?;
     let value = json!(rights).to_string();
     if value.len() > RIGHTS_BYTES_MAX {
@@ -106,8 +109,6 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
             format!("a ticket's rights can take at most {RIGHTS_BYTES_MAX} bytes; give fewer and wider prefixes");
         return Err(Exit::Usage(advice));
     }
-
-    check_prefixes(&rights)?;
 
     let ticket = ticket::generate();
     let key = ticket::key_of(&ticket).map_err(Exit::Failure)?;
@@ -121,19 +122,6 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
         Format::Json => output.line(json!({ "ticket": ticket, "key": key })),
         Format::Raw | Format::Table => output.line(ticket),
     }
-}
-
-/// Rejects `--read` and `--write` prefixes that end in a letter or digit. A prefix such as `profile/7` is usually
-/// meant as a single key, but also matches `profile/71`.
-fn check_prefixes(rights: &Rights) -> Result<(), Exit> {
-    for (flag, prefixes) in [("--read", &rights.read), ("--write", &rights.write)] {
-        if let Some(prefix) = prefixes.iter().find(|prefix| prefix.ends_with(char::is_alphanumeric)) {
-            let neighbour = format!("{prefix}1");
-            let advice = format!("end it with a separator such as /, or use {flag}-key for one key");
-            return Err(Exit::Usage(format!("{flag} {prefix:?} is a prefix, and also covers {neighbour:?}; {advice}")));
-        }
-    }
-    Ok(())
 }
 
 /// Returns the key under which a ticket is stored. `argument` is the ticket itself, or `-` to read it from standard

@@ -102,6 +102,11 @@ pub(crate) struct Grant {
     /// Allow reading and writing the keys with this prefix; can be repeated
     #[arg(long, group = "right", value_name = "PREFIX")]
     write: Vec<OsString>,
+    /// Accept this prefix of --read or --write although it ends in a letter or digit
+    ///
+    /// A new prefix must otherwise end in a separator such as /, because tenant1 also covers tenant10/.
+    #[arg(long, value_name = "PREFIX")]
+    unterminated: Vec<OsString>,
     /// Allow reading and writing all keys; --all-keys=read allows only reading
     #[arg(long, group = "right", value_name = "RIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "write")]
     all_keys: Option<KeyPermission>,
@@ -125,7 +130,8 @@ enum KeyPermission {
 impl Grant {
     fn rights(&self) -> Rights {
         let rights = self.read.iter().fold(Rights::default(), |rights, prefix| rights.read(prefix.as_bytes()));
-        let mut rights = self.write.iter().fold(rights, |rights, prefix| rights.write(prefix.as_bytes()));
+        let rights = self.write.iter().fold(rights, |rights, prefix| rights.write(prefix.as_bytes()));
+        let mut rights = self.unterminated.iter().fold(rights, |rights, prefix| rights.unterminated(prefix.as_bytes()));
         rights.read_all = self.all_keys == Some(KeyPermission::Read);
         rights.write_all = self.all_keys == Some(KeyPermission::Write);
         rights.monitor = self.monitor;
@@ -162,10 +168,10 @@ pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) 
         }
         UserCommand::Rotate { name, overlap } => {
             let issued = admin.rotate_token(&name, overlap).await.map_err(Exit::Users)?;
-            let end = if overlap.as_secs() == 0 {
-                "has expired".to_owned()
-            } else {
-                format!("expires at {}", time(SystemTime::now() + overlap))
+            let end = match issued.old_token_until {
+                Some(until) => format!("expires at {}", time(until)),
+                None if overlap.as_secs() == 0 => "has expired".to_owned(),
+                None => "expires at the end of the overlap".to_owned(),
             };
             return report_token(&format!("the old token of user {name} {end}"), &issued, output);
         }
