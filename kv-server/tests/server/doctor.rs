@@ -14,7 +14,7 @@ use kv_client::{
     admin::doctor::{Finding, Severity},
 };
 use kv_core::settings::Settings;
-use kv_proto::v1::{StatusRequest, cluster_client::ClusterClient};
+use kv_proto::v1::{NoteBackupRequest, StatusRequest, backup_client::BackupClient, cluster_client::ClusterClient};
 use kv_server::{
     testing::{TestCluster, until},
     tls::NODE_NAME,
@@ -134,6 +134,23 @@ async fn a_hot_key_and_data_that_outgrow_their_disk_without_a_backup_are_found()
         try_find_finding(&client, "hot-shard", "of all operations").await
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_backup_under_a_fast_clock_does_not_pass_for_a_fresh_one() {
+    let cluster = start_cluster(1, 1, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    let node = BackupClient::connect(format!("http://{}", cluster.addresses(1).unwrap().client)).await.unwrap();
+    let record_backup = async || node.clone().note_backup(NoteBackupRequest::default()).await;
+
+    cluster.faults(1).unwrap().advance_clock(Duration::from_hours(30 * 24));
+    until(record_backup).await;
+    cluster.faults(1).unwrap().advance_clock(Duration::ZERO);
+    wait_for_finding(&client, "backup", "in the future").await;
+    until(async || metric(&cluster, 1, "kv_cluster_backup_age_seconds").await > 26.0 * 3_600.0).await;
+
+    until(record_backup).await;
+    until(async || try_find_finding(&client, "backup", "").await.is_err()).await;
 }
 
 #[tokio::test]

@@ -26,6 +26,9 @@ const CERTIFICATE_DAYS_MIN: f64 = 14.0;
 /// Maximum age of the last backup before a warning is reported. This allows for a daily backup that takes two hours, as
 /// the monitoring alert rules do.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3_600);
+/// Maximum time by which the last backup may be dated in the future before a warning is reported. Another node may have
+/// recorded the date, so small differences between clocks are tolerated.
+const CLOCK_SKEW_MAX: Duration = Duration::from_mins(10);
 /// A new cluster with at most this many bytes of data is assumed to be a trial installation that needs no backup.
 const TRIAL_BYTES_MAX: u64 = 1024 * 1024;
 /// Minimum number of operations per second for a shard to be reported as hot.
@@ -58,8 +61,16 @@ fn backup(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
         return (is_old || bytes > TRIAL_BYTES_MAX).then(|| Finding::warning("backup", what.to_owned(), advice));
     };
     let now = UNIX_EPOCH.checked_add(Duration::from_millis(leader.vitals.as_ref()?.clock_ms))?;
-    let age = now.duration_since(last).ok().filter(|age| *age > BACKUP_AGE_MAX)?;
-    let what = format!("The last backup is {} old", span(age.as_secs()));
+    let what = match now.duration_since(last) {
+        Ok(age) if age > BACKUP_AGE_MAX => format!("The last backup is {} old", span(age.as_secs())),
+        Err(ahead) if ahead.duration() > CLOCK_SKEW_MAX => {
+            format!(
+                "The last backup is dated {} in the future, so its age is unknown",
+                span(ahead.duration().as_secs())
+            )
+        }
+        _ => return None,
+    };
     Some(Finding::warning("backup", what, "Check the backup timer's log, and run `kv backup URL`."))
 }
 

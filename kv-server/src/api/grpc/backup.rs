@@ -66,7 +66,7 @@ impl BackupService {
         self: Arc<Self>,
         request: Request<v1::NoteBackupRequest>,
     ) -> Answer<v1::NoteResponse> {
-        let backup_seconds = clock::seconds().saturating_sub(request.get_ref().age_seconds);
+        let backup_seconds = self.shared.faults.time_of_day().as_secs().saturating_sub(request.get_ref().age_seconds);
         let notes = BackupNotes { backup_seconds, ..BackupNotes::default() };
         with_metrics(&self.shared, self.record_note(META_SHARD, NotesUpdate { notes, ..NotesUpdate::default() })).await
     }

@@ -48,7 +48,8 @@ const NODE_GAUGES: [Row<Report>; 22] = [
     ),
     ("kv_cluster_backup_age_seconds", "On the meta shard's leader: the age of the last backup, if any.", |report| {
         let last = report.backups.map(|notes| notes.backup_seconds).filter(|seconds| *seconds > 0);
-        last.map_or(0.0, |seconds| clock::seconds().saturating_sub(seconds).max(1) as f64)
+        // A date in the future comes from a wrong clock. It must not pass for a fresh backup and silence the alerts.
+        last.map_or(0.0, |seconds| clock::seconds().abs_diff(seconds).max(1) as f64)
     }),
     ("kv_restore_closed_shards", "Shards led by this node that are closed for a restore.", |report| {
         report.shards().iter().filter(|shard| shard.role == Role::Leader && shard.restoring.is_some()).count() as f64

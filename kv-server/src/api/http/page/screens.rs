@@ -99,7 +99,9 @@ impl Screen<'_> {
 
     fn backup(&self) -> String {
         match self.view.layout().last_backup {
-            Some(last) => format!("{} ago", format::span(last.elapsed().unwrap_or_default().as_secs())),
+            Some(last) => {
+                last.elapsed().map_or("in the future".to_owned(), |age| format!("{} ago", format::span(age.as_secs())))
+            }
             None if self.view.layout().outlook.is_some() => "none".to_owned(),
             None => "unknown".to_owned(),
         }

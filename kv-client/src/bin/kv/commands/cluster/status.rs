@@ -231,8 +231,10 @@ fn as_table(detail: &ClusterDetail) -> String {
 /// Formats the status lines about the last backup and about any restore in progress.
 fn backups(layout: &Layout) -> String {
     let last = layout.last_backup.map(|time| {
-        let age = humantime::format_duration(Duration::from_secs(time.elapsed().unwrap_or_default().as_secs()));
-        format!("\nthe last backup is of {}, {age} ago", humantime::format_rfc3339_seconds(time))
+        let age = time.elapsed().map_or("which is in the future".to_owned(), |age| {
+            format!("{} ago", humantime::format_duration(Duration::from_secs(age.as_secs())))
+        });
+        format!("\nthe last backup is of {}, {age}", humantime::format_rfc3339_seconds(time))
     });
     last.into_iter().chain(restore_notice(layout).map(|closed| format!("\n{closed}"))).collect()
 }
