@@ -8,6 +8,7 @@ from suite import Outcome, Suite, read_junit
 
 FOLDER = "kv-client/js"
 FILE_SECS_MAX = 300
+LISTED_TEST_SECS_MAX = 30
 
 
 def compile_tests(suite: Suite) -> None:
@@ -39,10 +40,11 @@ def run_matching(suite: Suite, file: str, filters: list[str]) -> list[Outcome]:
 
 
 def run_file(suite: Suite, file: str) -> list[Outcome]:
-    """Each listed test runs alone. If it waits for something that never comes, Node.js cancels all later tests."""
+    """Each listed test runs alone. It has a timeout, because it may wait for something that never comes."""
     listed = [re.escape(test.partition("::")[2]) for test in suite.listed if test.startswith(f"{file}::")]
     others = [f"--test-skip-pattern=^{name}$" for name in listed]
-    runs = [others, *([f"--test-name-pattern=^{name}$"] for name in listed)]
+    timeout = f"--test-timeout={LISTED_TEST_SECS_MAX * 1000}"
+    runs = [others, *([f"--test-name-pattern=^{name}$", timeout] for name in listed)]
     return [outcome for filters in runs for outcome in run_matching(suite, file, filters)]
 
 
