@@ -1,5 +1,5 @@
-//! Parses human-written input: [text files](reader()), [durations](duration()), [dates](date()), [numbers](number()) and
-//! [sizes](size()).
+//! Parses human-written input: [text files](reader()), [durations](duration()), [times](past_time()),
+//! [numbers](number()) and [sizes](size()).
 
 mod date;
 mod duration;
@@ -15,7 +15,7 @@ use std::{
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
 pub use self::{
-    date::date,
+    date::{CLOCK_SKEW_MAX, date, is_in_future, past_time},
     duration::{duration, millis, ttl},
     number::{number, number_within, positive, whole_millis, whole_minutes},
     size::{NotSize, exact_size, size, size_as},
@@ -24,7 +24,7 @@ pub use self::{
 /// Size of the buffers for transcoding. It bounds how much UTF-16 one read returns.
 const BUFFER_BYTES: usize = 32 * 1024;
 
-/// The error for an input that has a NUL among its first characters.
+/// The error for an input that contains a NUL byte.
 pub const WIDE_OR_BINARY: &str = "it is UTF-32, UTF-16 without a byte-order mark, or not text; save the file as UTF-8";
 
 /// Formats bytes for display, escaping them if they are not valid UTF-8 or contain control characters.
@@ -110,22 +110,34 @@ pub fn utf8(bytes: &[u8]) -> Result<&str, String> {
     str::from_utf8(bytes).map_err(|error| invalid(error.valid_up_to()))
 }
 
+/// Returns one line of input without its line ending, which is LF or CR LF. A final CR also counts as a line ending,
+/// because `$(cat FILE)` removes only the LF that followed it.
+///
+/// # Errors
+/// Fails if the line contains a NUL or a lone CR. Either means that the input was not split where its author meant it
+/// to be, so that a comment could swallow the following lines, or garbage could be stored as data.
+pub fn line(bytes: &[u8]) -> Result<&[u8], String> {
+    let line = bytes.strip_suffix(b"\n").unwrap_or(bytes);
+    match line.strip_suffix(b"\r").unwrap_or(line) {
+        line if line.contains(&0) => Err(format!("it has a NUL byte, so {WIDE_OR_BINARY}")),
+        line if line.contains(&b'\r') => Err("it has a lone carriage return (CR); end lines with LF or CR LF".into()),
+        line => Ok(line),
+    }
+}
+
 /// Decodes the contents of a text file with [`reader`], and replaces CR LF line endings with LF.
 ///
 /// # Errors
-/// Returns a message with the line and the cause if the file is in another encoding, or is damaged.
+/// Returns a message with the line and the cause if the file is in another encoding, is corrupt, or has a line that
+/// [`line()`] rejects.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let mut decoded = Vec::new();
     if let Err(error) = reader(bytes).and_then(|mut reader| reader.read_to_end(&mut decoded)) {
         return Err(format!("line {}: {error}", decoded.split(|byte| *byte == b'\n').count()));
     }
-    if decoded.iter().take(2).any(|byte| *byte == 0) {
-        return Err(format!("line 1: {WIDE_OR_BINARY}"));
-    }
     let lines = (1..).zip(decoded.split(|byte| *byte == b'\n'));
-    let lines = lines.map(|(number, line)| {
-        utf8(line.strip_suffix(b"\r").unwrap_or(line)).map_err(|cause| format!("line {number}: {cause}"))
-    });
+    let lines =
+        lines.map(|(number, bytes)| line(bytes).and_then(utf8).map_err(|cause| format!("line {number}: {cause}")));
     Ok(lines.collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
@@ -168,12 +180,26 @@ mod tests {
     }
 
     #[test]
+    fn a_lone_carriage_return_or_a_nul_is_rejected_with_its_line() {
+        for (text, cause) in [
+            ("a # comment\rb\r", "line 1: it has a lone carriage return"),
+            ("a\r\nb\r\r\n", "line 2: it has a lone carriage return"),
+            ("a\n\n# comment\0\n", "line 3: it has a NUL byte"),
+        ] {
+            for bytes in [text.into(), utf16(&format!("\u{feff}{text}"), u16::to_le_bytes)] {
+                assert!(decode(&bytes).unwrap_err().starts_with(cause), "{text:?}");
+            }
+        }
+        assert_eq!(decode(b"a\r\nb\r").as_deref(), Ok("a\nb"));
+    }
+
+    #[test]
     fn damaged_and_unmarked_utf16_is_refused() {
         let marked = utf16("\u{feff}put a 12", u16::to_le_bytes);
         for damaged in [&marked[..marked.len() - 1], b"\xff\xfea\0\x00\xd8b\0"] {
             assert!(decode(damaged).unwrap_err().contains("incomplete character"), "{}", damaged.escape_ascii());
         }
-        assert_eq!(decode(&marked[2..]).unwrap_err(), format!("line 1: {WIDE_OR_BINARY}"));
+        assert_eq!(decode(&marked[2..]).unwrap_err(), format!("line 1: it has a NUL byte, so {WIDE_OR_BINARY}"));
         assert_eq!(decode("\u{fffd}".as_bytes()).as_deref(), Ok("\u{fffd}"));
     }
 }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use kv_common::text::is_in_future;
 use kv_core::types::ClusterId;
 
 use super::{
     Store,
-    listing::{At, ListedManifest, is_in_future, is_up_to},
+    listing::{At, ListedManifest, is_up_to},
     manifest::Backup,
 };
 use crate::backup::error::{Error, Result};

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use kv_common::text::{CLOCK_SKEW_MAX, is_in_future, past_time};
 use object_store::ObjectMeta;
 
 use super::{Store, is_hex};
@@ -23,8 +24,6 @@ pub(super) const PROTECTED: &str = "protected";
 pub(super) const ID_DIGITS: usize = 16;
 /// Minimum number of leading hex digits of a backup id that are needed to select the backup.
 const SHORT_ID_DIGITS_MIN: usize = 4;
-/// Maximum tolerated clock skew. A backup dated further in the future than this is assumed to come from a wrong clock.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// Selects one of the backups in a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -148,10 +147,6 @@ pub(super) fn rank_of(name: &str) -> Option<(&str, SystemTime)> {
     Some((id, UNIX_EPOCH.checked_add(Duration::from_millis(millis.parse().ok()?))?))
 }
 
-pub(super) fn is_in_future(time: SystemTime) -> bool {
-    time > SystemTime::now() + CLOCK_SKEW_MAX
-}
-
 /// Returns whether `date` is less than one second after `time`, or earlier. This treats `time` as covering a whole
 /// second.
 pub(super) fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
@@ -179,8 +174,9 @@ pub(super) fn time_of_age(text: &str) -> Option<SystemTime> {
     Some(UNIX_EPOCH + UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age))
 }
 
-/// Parses a backup id or its first four or more digits, `newest`, an age such as `5m`, or a time. Times are in UTC
-/// unless they include an offset. A time given only to the day or minute means the last second of that period.
+/// Parses a backup id or its first four or more digits, `newest`, an age such as `5m`, or a time. A time must not be in
+/// the future, and needs `Z` or an offset unless the local time zone is UTC. A time given only to the day or minute
+/// means the last second of that period.
 impl FromStr for At {
     type Err = Error;
 
@@ -197,9 +193,8 @@ impl FromStr for At {
             return Ok(Self::Time((time - Duration::from_secs(1)).max(UNIX_EPOCH)));
         }
 
-        let advice = "write the id of a backup, or a time in UTC or with its offset, such as 2027-01-31 or \
-                      2027-01-31T03:00+01:00; `kv backup list` shows both. An age such as 5m works too";
-        let span = kv_common::text::date(text).ok_or_else(|| Error::Invalid(advice.to_owned()))?;
+        let advice = "An age such as 5m works too, and so does an id from `kv backup list`";
+        let span = past_time(text).map_err(|cause| Error::Invalid(format!("{cause}. {advice}")))?;
         Ok(Self::Time(*span.end()))
     }
 }
@@ -211,22 +206,16 @@ mod tests {
     #[test]
     fn a_date_or_a_minute_stands_for_its_last_second() {
         let time = |text| At::Time(humantime::parse_rfc3339(text).unwrap());
-        assert_eq!("2027-01-31".parse::<At>().unwrap(), time("2027-01-31T23:59:59Z"));
-        for minute in [
-            "2027-01-31T03:00",
-            "2027-01-31 03:00",
-            "2027-01-31T03:00Z",
-            "2027-01-31 03:00 UTC",
-            "2027-01-31T05:00+02:00",
-        ] {
-            assert_eq!(minute.parse::<At>().unwrap(), time("2027-01-31T03:00:59Z"), "{minute}");
+        assert_eq!("2020-01-31Z".parse::<At>().unwrap(), time("2020-01-31T23:59:59Z"));
+        for minute in ["2020-01-31 03:00Z", "2020-01-31T03:00Z", "2020-01-31 03:00 UTC", "2020-01-31T05:00+02:00"] {
+            assert_eq!(minute.parse::<At>().unwrap(), time("2020-01-31T03:00:59Z"), "{minute}");
         }
-        for second in ["2027-01-31T03:00:07Z", "2027-01-31 03:00:07", "2027-01-31T03:00:07+00:00"] {
-            assert_eq!(second.parse::<At>().unwrap(), time("2027-01-31T03:00:07Z"), "{second}");
+        for second in ["2020-01-31T03:00:07Z", "2020-01-31 03:00:07Z", "2020-01-31T03:00:07+00:00"] {
+            assert_eq!(second.parse::<At>().unwrap(), time("2020-01-31T03:00:07Z"), "{second}");
         }
         assert_eq!("5D1c".parse::<At>().unwrap(), At::Id("5d1c".to_owned()));
 
-        for wrong in ["", "5d1", "2027-02-30", "2027-01-31T03", "2027-01-31T03:00 CET"] {
+        for wrong in ["", "5d1", "2020-02-30Z", "2999-01-31T03:00Z", "2020-01-31T03", "2020-01-31T03:00 CET"] {
             assert!(wrong.parse::<At>().is_err(), "{wrong}");
         }
     }

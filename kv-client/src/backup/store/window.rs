@@ -189,7 +189,7 @@ impl FromStr for WindowEnd {
 
     fn from_str(text: &str) -> Result<Self> {
         let at: At = text.parse()?;
-        if let Some(span) = kv_common::text::date(text) {
+        if let Ok(span) = kv_common::text::past_time(text) {
             let last_second = if text.contains('.') { Duration::ZERO } else { SECOND };
             return Ok(Self::Time(*span.start()..=*span.end() + last_second));
         }
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     fn time(clock: &str) -> SystemTime {
-        humantime::parse_rfc3339(&format!("2027-01-31T{clock}Z")).unwrap()
+        humantime::parse_rfc3339(&format!("2026-06-30T{clock}Z")).unwrap()
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
             ("14:02:07", "14:02:07", "14:02:08"),
             ("14:02:07.5", "14:02:07.5", "14:02:07.5"),
         ] {
-            let end: WindowEnd = format!("2027-01-31T{typed}").parse().unwrap();
+            let end: WindowEnd = format!("2026-06-30T{typed}Z").parse().unwrap();
             assert_eq!(end, WindowEnd::Time(time(first)..=time(last)));
         }
     }

@@ -114,8 +114,8 @@ impl Pem {
     /// Returns the normalized PEM text, with indentation removed. Also repairs concatenated files, which may have
     /// byte-order marks in the middle and no newline between the parts.
     fn text(&self) -> Result<String, String> {
-        let text = text::decode(&self.bytes).map_err(|_| {
-            format!("{self:?} is not UTF-8 or UTF-16 text; convert DER or PKCS #12 to PEM with openssl")
+        let text = text::decode(&self.bytes).map_err(|cause| {
+            format!("{self:?} is not UTF-8 or UTF-16 text; convert DER or PKCS #12 to PEM with openssl ({cause})")
         })?;
         let text = text.replace('\u{feff}', "").replace("----------", "-----\n-----");
         Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())

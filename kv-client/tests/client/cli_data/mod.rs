@@ -77,7 +77,7 @@ impl Cluster {
     /// Builds a `kv` command for this cluster with the given arguments, and with stdin, stdout and stderr piped.
     fn command(&self, arguments: &[&[u8]]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
-        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("TZ", "UTC");
         command.env("KV_ENDPOINTS", self.nodes.url()).env("KV_TIMEOUT", "60s").envs(self.variables.clone());
         command.args(arguments.iter().map(|argument| OsStr::from_bytes(argument)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -111,7 +111,9 @@ impl Cluster {
 
     /// Deletes all keys with `prefix` through the library, which, unlike `kv del`, allows parts of topics and blobs.
     fn delete_unchecked(&self, prefix: &str) {
-        self.runtime.block_on(async { self.nodes.client().await?.delete_prefix(prefix).await }).unwrap();
+        self.runtime
+            .block_on(async { self.nodes.client().await?.with_record_access().delete_prefix(prefix).await })
+            .unwrap();
     }
 
     /// Spawns `kv` in the background with the arguments in `line`. If given, the shell script `script` is appended as a

@@ -39,3 +39,39 @@ fn a_time_may_have_an_offset_and_a_setting_its_unit() {
     assert_eq!(cluster.ok("subscribe t --from time:2020-01-31T08:00+01:00 --limit 1"), "first\n");
     cluster.ok("config set repair-minutes 1h");
 }
+
+#[test]
+fn a_time_must_be_in_the_past_and_needs_an_offset_outside_utc() {
+    let mut cluster = Cluster::start();
+    let url = cluster.path("store");
+    for line in ["put a 1", "topic create t", "publish t first", &format!("backup {url}")] {
+        cluster.ok(line);
+    }
+    let commands = [
+        format!("restore {url} --key a --at TIME"),
+        format!("backup get {url} a --at TIME"),
+        format!("undo {url} --prefix a --from TIME --to newest"),
+    ];
+    let subscribe = "subscribe t --limit 1 --from time:TIME";
+    let assert_rejected = |cluster: &Cluster, time: &str, cause: &str| {
+        commands.iter().for_each(|command| cluster.kv(&command.replace("TIME", time)).fails(2, cause));
+        cluster.kv(&subscribe.replace("TIME", time)).fails(2, "with its offset");
+    };
+    assert_rejected(&cluster, "2999-01-31T08:00Z", "in the future");
+
+    // A zone file ends with its rule.
+    let [utc, london] = ["UTC0", "GMT0BST,M3.5.0/1,M10.5.0"].map(|rule| {
+        let path = cluster.path(&rule[..3]);
+        std::fs::write(&path, format!("TZif2\n{rule}\n")).unwrap();
+        format!(":{path}")
+    });
+    for zone in ["JST-9", "Asia/Tokyo", "UTC+3", &london] {
+        cluster.variables = vec![("TZ", zone.to_owned())];
+        assert_rejected(&cluster, "2020-01-31T08:00", "has no offset");
+        cluster.ok(&subscribe.replace("TIME", "2020-01-31T08:00Z"));
+    }
+    for zone in ["", "UTC0", "Etc/UTC", &utc] {
+        cluster.variables = vec![("TZ", zone.to_owned())];
+        cluster.ok(&subscribe.replace("TIME", "2020-01-31T08:00"));
+    }
+}

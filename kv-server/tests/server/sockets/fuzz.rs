@@ -46,7 +46,7 @@ const CALLS: &str = r#"
     publish topic room.7 value 1 key bob
     publish topic room.7 value 1 delay 1s
     subscribe topic room.7 from last:5
-    subscribe topic room.70 from time:2020-01-31T08:00
+    subscribe topic room.70 from time:2020-01-31T08:00Z
     history topic room.7 before 9 limit =5
     cancel stream =2
 "#;

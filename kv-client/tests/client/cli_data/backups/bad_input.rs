@@ -64,7 +64,7 @@ fn wrong_places_and_times_are_refused() {
     cluster.kv(&format!("backup verify {url}/files")).fails(2, "has no backup");
     cluster.kv(&format!("restore {url} --at yesterday")).fails(2, "a time in UTC");
     cluster.kv(&format!("restore {url} --at 1999-01-01T00:00:00Z")).fails(2, "no such backup");
-    cluster.ok(&format!("backup verify file://{url} --at 2999-01-01T00:00:00Z"));
+    cluster.ok(&format!("backup verify file://{url} --at newest"));
 }
 
 /// Checks that a backup that runs out of disk space leaves the previous backup intact. A file size limit simulates the

@@ -23,7 +23,7 @@ use crate::{
 struct Source {
     /// The directory or object store URL of the backups
     url: String,
-    /// The backup to read, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
+    /// The backup to read, by id, time (with Z or an offset) or age such as 5m; a time or age selects the last
     /// backup up to then. Defaults to the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,

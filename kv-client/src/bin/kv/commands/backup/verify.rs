@@ -18,7 +18,7 @@ const CORRUPTION_ADVICE: &str = "Take a new backup now: it uploads the corrupt f
 pub(super) struct Verify {
     /// The directory or object store URL of the backups
     url: String,
-    /// Verify only this backup, given as an id, `newest`, a time (UTC, or with an offset) or an age; a time or age
+    /// Verify only this backup, given as an id, `newest`, a time (with Z or an offset) or an age; a time or age
     /// selects the last backup up to then
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,

@@ -33,6 +33,8 @@ use crate::{
 const BUFFER_BYTES: usize = 512 * 1024;
 /// The UTF-8 byte order mark. It can appear at the start of any line if several files were concatenated.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// Maximum size of an input line, in bytes: the largest message, with a byte order mark and a line ending.
+const LINE_BYTES_MAX: u64 = (BYTE_ORDER_MARK.len() + VALUE_BYTES_MAX + "\r\n".len()) as u64;
 
 /// Arguments of `kv publish`.
 #[derive(Debug, clap::Args)]
@@ -44,7 +46,7 @@ pub(crate) struct Publish {
     ///
     /// Lines may end with LF or CR LF, and may be UTF-16 with a byte-order mark
     value: Option<OsString>,
-    /// Read the message from this file
+    /// Read the message from this file, or - for standard input
     #[arg(long, conflicts_with = "value")]
     file: Option<PathBuf>,
     /// The message key; messages with the same key go to the same partition, which keeps them in order
@@ -183,7 +185,6 @@ fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<B
     let unreadable = |error| format!("standard input: {error}");
     let mut file = BufReader::new(file);
     let file: Box<dyn Read> = match file.fill_buf().map_err(unreadable)? {
-        [0xff, 0xfe, 0, 0, ..] => return Err("the input is UTF-32; save it as UTF-8 or UTF-16".to_owned()),
         [] => Box::new(std::io::empty()),
         // `text::reader` waits for three bytes, which would delay a shorter first line until the next one arrives.
         [b'\n'] | [_, b'\n'] => Box::new(file),
@@ -191,8 +192,14 @@ fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<B
     };
     let mut input = BufReader::with_capacity(BUFFER_BYTES, file);
     for skipped in 0..first - 1 {
-        if input.skip_until(b'\n').map_err(unreadable)? == 0 {
+        let mut line = Vec::new();
+        if input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(unreadable)? == 0 {
             return Err(format!("--from-line is {first}, and the input ends with line {skipped}"));
+        }
+        // An invalid line can be skipped. But if no LF is in sight, lone CRs could make the whole input one line.
+        if !line.ends_with(b"\n") {
+            text::line(&line).map_err(|why| format!("line {}: {why}", skipped + 1))?;
+            input.skip_until(b'\n').map_err(unreadable)?;
         }
     }
 
@@ -222,11 +229,10 @@ fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<B
 /// Reads the next line, without its line ending and a leading byte order mark, or returns `None` at EOF.
 fn read_line(input: &mut impl BufRead) -> Result<Option<Bytes>, String> {
     let mut line = Vec::new();
-    let line_bytes_max = BYTE_ORDER_MARK.len() + VALUE_BYTES_MAX + "\r\n".len();
-    input.take(line_bytes_max as u64).read_until(b'\n', &mut line).map_err(|error| error.to_string())?;
+    input.take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(|error| error.to_string())?;
 
     let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&line);
-    let message = line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n")).unwrap_or(line);
+    let message = text::line(line).map_err(|why| format!("{why}. To publish a binary message, use --file"))?;
     if message.len() > VALUE_BYTES_MAX {
         return Err("a message has at most 1 MiB".to_owned());
     }
