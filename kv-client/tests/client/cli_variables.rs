@@ -59,10 +59,31 @@ fn an_empty_variable_counts_as_unset() {
         let get = run(&variables, &["get", "a"], b"");
         assert_eq!(get.stdout, b"1", "{get:?}");
     }
+}
 
-    let delete = run(&[("KV_CONTEXTS", &contexts), ("KV_ENDPOINTS", "")], &["del", "a"], b"");
-    assert_eq!(delete.status.code(), Some(2), "the current context is no substitute: {delete:?}");
-    assert!(String::from_utf8_lossy(&delete.stderr).contains("KV_ENDPOINTS is empty"));
+#[test]
+fn an_empty_selector_never_falls_back_to_the_current_context() {
+    let cluster = Cluster::start(1);
+    cluster.store.lock().write("a", "1");
+    let url = cluster.url();
+    let directory = tempfile::tempdir().unwrap();
+    let home = ("XDG_CONFIG_HOME", directory.path().to_str().unwrap());
+    run(&[home], &["context", "add", "one", &url, "--token-stdin"], b"kv_1");
+
+    for empty in ["", "\"\"\r"] {
+        let by_variable = ["KV_ENDPOINTS", "KV_CONTEXT", "KV_CONTEXTS", "KV_TOKEN"]
+            .map(|name| (name, run(&[home, (name, empty)], &["del", "a"], b"")));
+        let by_option = ("--context", run(&[home], &["del", "a", "--context", empty], b""));
+        for (name, delete) in by_variable.into_iter().chain([by_option]) {
+            assert_eq!(delete.status.code(), Some(2), "{name}: {delete:?}");
+            assert!(String::from_utf8_lossy(&delete.stderr).contains(&format!("{name} is empty")), "{delete:?}");
+        }
+        assert_eq!(run(&[home], &["del", "a", "--endpoints", empty], b"").status.code(), Some(2));
+    }
+
+    // Nothing falls back if the cluster is named in another way.
+    let get = run(&[home, ("KV_CONTEXT", ""), ("KV_CONTEXTS", ""), ("KV_ENDPOINTS", &url)], &["get", "a"], b"");
+    assert_eq!(get.stdout, b"1", "{get:?}");
 }
 
 #[test]

@@ -9,7 +9,6 @@ use std::{
 };
 
 use kv_client::VALUE_BYTES_MAX;
-use kv_common::text::shown_path;
 
 use crate::output::{exit::Exit, shown};
 
@@ -41,30 +40,27 @@ pub(crate) fn confirm(question: &str, if_declined: &str) -> Result<(), Exit> {
     if is_confirmed { Ok(()) } else { Err(Exit::Failure(if_declined.to_owned())) }
 }
 
-/// Returns the value to write, taken from a command-line argument, from standard input if the argument is `-`, or from
-/// a file.
+/// Returns the value to write, taken from a command-line argument or from a file. In both, `-` stands for standard
+/// input.
 ///
 /// # Errors
 /// Fails if the file or standard input can't be read, or is larger than [`VALUE_BYTES_MAX`].
 pub(crate) fn value(argument: Option<&OsStr>, file: Option<&Path>) -> Result<Vec<u8>, Exit> {
     match (argument, file) {
-        (Some(dash), _) if dash == "-" => read(&mut io::stdin().lock(), "standard input"),
+        (Some(dash), _) if dash == "-" => read(Path::new(dash)),
         (Some(value), _) => Ok(value.as_bytes().to_vec()),
-        (None, Some(path)) => {
-            let name = shown_path(path);
-            let mut file = File::open(path).map_err(|error| Exit::Usage(format!("{name}: {error}")))?;
-            read(&mut file, &name)
-        }
+        (None, Some(path)) => read(path),
         (None, None) => Err(Exit::Usage("no value: give it as an argument, with - or with --file".to_owned())),
     }
 }
 
 /// Reads a value until EOF, and fails if it exceeds the maximum value size. Stops one byte past the limit, so that an
 /// endless input can't exhaust memory.
-fn read(from: &mut dyn Read, name: &str) -> Result<Vec<u8>, Exit> {
+fn read(path: &Path) -> Result<Vec<u8>, Exit> {
+    let (file, name) = open(path)?;
     let mut value = Vec::new();
     let bound = VALUE_BYTES_MAX as u64 + 1;
-    from.take(bound).read_to_end(&mut value).map_err(|error| Exit::Failure(format!("{name}: {error}")))?;
+    file.take(bound).read_to_end(&mut value).map_err(|error| Exit::Failure(format!("{name}: {error}")))?;
     if value.len() > VALUE_BYTES_MAX {
         return Err(Exit::Usage(format!("{name} is longer than the maximum value size of {VALUE_BYTES_MAX} bytes")));
     }

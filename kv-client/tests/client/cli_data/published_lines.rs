@@ -36,19 +36,23 @@ fn all_ways_to_save_a_text_give_the_same_messages() {
 }
 
 #[test]
-fn binary_lines_keep_their_bytes() {
+fn a_line_with_a_lone_carriage_return_or_a_nul_is_rejected() {
     let cluster = with_topic("--queue --group g");
-    for input in [
-        &b"a\0b\nc\0d\n"[..],
-        b"\0\x01\0\n",
-        b"a\0\0\0\n\0\n",
-        b"\r\x01\x02\n",
-        b"\xff\rb\n",
-        b"text\n\0\na\rb\nc\xef\xbb\xbf\n",
-    ] {
-        assert_eq!(published(&cluster, "", input), input);
+    let unmarked = [u16::to_le_bytes, u16::to_be_bytes].map(|bytes| utf16("a\r\nb\r\n", bytes));
+    for input in unmarked {
+        cluster.run(&words("publish t"), &input).fails(2, "UTF-16 without a byte-order mark");
     }
-    assert_eq!(published(&cluster, "", b"\0\0\r\r\n"), b"\0\0\r\n");
+    for line in ["publish t", "publish t --from-line 2"] {
+        cluster.run(&words(line), b"a\rb\r").fails(2, "line 1: it has a lone carriage return");
+    }
+    cluster.run(&words("txn"), b"put a 1 # comment\rrequire a 7\r").fails(2, "lone carriage return");
+    assert_eq!(cluster.ok("consume t --group g --wait 0"), "");
+
+    let input = b"a\nb\0\n\xff\x01\r";
+    cluster.run(&words("publish t"), input).fails(2, "line 2: it has a NUL byte");
+    cluster.run(&words("publish t --from-line 3"), input).ok();
+    cluster.run(&words("publish t --file -"), b"\0\r\0").ok();
+    assert_eq!(cluster.kv("consume t --group g --wait 0").bytes, b"a\n\xff\x01\n\0\r\0\n");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 const AMBIGUOUS_DASH: &str = "\
 nothing was done: after --, a - could be data or stand for standard input or output
     For the stream, leave out the --, or give /dev/stdin or /dev/stdout as the file. For a file named -, write ./-
-    To store a dash, pipe it in: printf - | kv put --file /dev/stdin -- KEY";
+    To store a dash, pipe it in: printf - | kv put --file - -- KEY";
 
 /// Preprocesses the command-line arguments for clap. For commands such as `kv put`, reorders the arguments so that
 /// values can start with a dash.
@@ -73,10 +73,16 @@ pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Ite
 /// one of these uses.
 pub(crate) fn check_dash(matches: &ArgMatches, arguments: &[OsString]) -> Result<(), String> {
     let command = successors(Some(matches), |outer| Some(outer.subcommand()?.1)).last().unwrap_or(matches);
-    // Each of these is the last positional argument of its command.
-    let streams = ["value", "file", "ticket"].into_iter().filter_map(|id| command.try_get_raw(id).ok()?);
+    // The command's last positional argument. The option `--file -` is never ambiguous.
+    let positional = match matches.subcommand_name() {
+        Some("put" | "publish") => "value",
+        Some("ticket") => "ticket",
+        _ => "file",
+    };
     let follows_separator = arguments.contains(&"--".into()) && arguments.last().is_some_and(|last| last == "-");
-    if follows_separator && streams.flatten().any(|word| word == "-") {
+    if follows_separator
+        && command.try_get_raw(positional).ok().flatten().is_some_and(|mut words| words.any(|word| word == "-"))
+    {
         return Err(AMBIGUOUS_DASH.to_owned());
     }
     Ok(())

@@ -57,9 +57,10 @@ pub(super) struct Context {
     pub(super) token: Option<String>,
 }
 
-/// Rejects a contexts file whose path no shell has expanded. Treating that file as absent would send commands to the
-/// default endpoint instead of the current context's cluster.
+/// Rejects a contexts file whose path is empty, or was not expanded by a shell. Falling back to the default file, or
+/// treating the file as absent, would send commands to another cluster.
 fn check_path() -> Result<(), Exit> {
+    super::reject_empty("KV_CONTEXTS", env::var_os("KV_CONTEXTS"))?;
     path().map_or(Ok(()), pasted::check_path).map_err(|cause| Exit::Usage(format!("the contexts file: {cause}")))
 }
 
@@ -67,8 +68,7 @@ fn check_path() -> Result<(), Exit> {
 pub(super) fn path() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let settings = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
-    let named = variable("KV_CONTEXTS").filter(|path| !pasted::bare(&path.to_string_lossy()).is_empty());
-    named.map(pasted::path).or_else(|| Some(settings()?.join("kv/contexts.toml")))
+    variable("KV_CONTEXTS").map(pasted::path).or_else(|| Some(settings()?.join("kv/contexts.toml")))
 }
 
 impl Contexts {

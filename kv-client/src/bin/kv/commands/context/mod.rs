@@ -7,7 +7,11 @@
 
 mod file;
 
-use std::io::{self, BufRead, IsTerminal, Read};
+use std::{
+    env,
+    ffi::OsStr,
+    io::{self, BufRead, IsTerminal, Read},
+};
 
 use clap::{ArgMatches, Subcommand, parser::ValueSource};
 use kv_client::{Client, ClientBuilder, TOKEN_VARIABLE};
@@ -142,8 +146,7 @@ fn has_parameter(address: &str, name: &str) -> bool {
 /// which take precedence over the current context. Afterwards, `common.endpoints` contains no token and is safe to
 /// display.
 pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
-    // An empty `--context`, like an empty variable, counts as unset.
-    common.context.take_if(|name| pasted::bare(name).is_empty());
+    reject_empty("--context", common.context.as_ref())?;
     let endpoints = matches.value_source("endpoints");
     let named = common.context.as_ref().and(matches.value_source("context"));
     if endpoints == Some(ValueSource::CommandLine) {
@@ -152,9 +155,9 @@ pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), E
     if named == endpoints {
         return Err(Exit::Usage("both a context and endpoints are given; leave one of them out".to_owned()));
     }
-    // A script that computes the variable must not fall back to another cluster, which may be the production one.
-    if endpoints == Some(ValueSource::DefaultValue) && named.is_none() && std::env::var_os("KV_ENDPOINTS").is_some() {
-        return Err(Exit::Usage("KV_ENDPOINTS is empty; set it to a cluster's address, or unset it".to_owned()));
+    // An empty variable is harmless if the cluster is named in another way.
+    if endpoints == Some(ValueSource::DefaultValue) && named.is_none() {
+        ["KV_ENDPOINTS", "KV_CONTEXT"].into_iter().try_for_each(|name| reject_empty(name, env::var_os(name)))?;
     }
 
     let name = common.context.take();
@@ -172,20 +175,28 @@ pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), E
     }
 
     let builder = Client::builder().url(&common.endpoints)?;
-    let variable = std::env::var_os(TOKEN_VARIABLE).map(|token| token.to_string_lossy().into_owned());
-    let is_blank = |token: &str| pasted::bare(token).is_empty();
-    common.cluster = Some(match (token, variable) {
-        (Some(saved), given) if given.is_none() || named == Some(ValueSource::CommandLine) => builder.token(saved),
-        // Ignoring the empty variable would run the command as the context's or the certificate's user, who often has
-        // more permissions.
-        (saved, Some(given)) if is_blank(&given) && (saved.is_some() || has_parameter(&common.endpoints, "tls")) => {
-            return Err(Exit::Usage("KV_TOKEN is empty; set it to a token, or unset it".to_owned()));
-        }
-        (Some(_), Some(given)) => builder.token(given),
-        _ => builder,
+    let variable = env::var_os(TOKEN_VARIABLE).map(|token| token.to_string_lossy().into_owned());
+    let variable = variable.filter(|_| token.is_none() || named != Some(ValueSource::CommandLine));
+    // Without the variable, the command would run as the context's or the certificate's user, who often has more
+    // permissions.
+    if token.is_some() || has_parameter(&common.endpoints, "tls") {
+        reject_empty(TOKEN_VARIABLE, variable.as_ref())?;
+    }
+    common.cluster = Some(match token {
+        Some(saved) => builder.token(variable.unwrap_or(saved)),
+        None => builder,
     });
 
     common.endpoints = without_token(&common.endpoints).to_owned();
+    Ok(())
+}
+
+/// Fails if `selector`, an option or variable that selects a cluster or a user, is set to an empty `value`. A script
+/// whose variable is accidentally empty must not fall back to a default, which may be the production cluster.
+fn reject_empty(selector: &str, value: Option<impl AsRef<OsStr>>) -> Result<(), Exit> {
+    if value.is_some_and(|value| pasted::bare(&value.as_ref().to_string_lossy()).is_empty()) {
+        return Err(Exit::Usage(format!("{selector} is empty, so nothing was done; give it a value, or remove it")));
+    }
     Ok(())
 }
 
