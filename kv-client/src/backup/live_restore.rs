@@ -4,6 +4,7 @@
 //! compares the other keys with the cluster. A second pass writes the keys.
 
 use std::{
+    future::ready,
     ops::Range,
     sync::{
         Arc, Mutex,
@@ -85,6 +86,13 @@ impl Selection {
         is_ticket(key) && !self.bytes.starts_with(TICKETS)
     }
 
+    /// Returns the prefix or key to which the restore writes.
+    #[doc(hidden)] // Only for `kv`.
+    #[must_use]
+    pub fn target(&self) -> Vec<u8> {
+        [self.added_prefix.as_deref().unwrap_or_default().as_bytes(), &self.bytes].concat()
+    }
+
     fn keys(&self) -> Keys {
         if self.is_one_key { Keys::key(&self.bytes) } else { Keys::prefix(&self.bytes) }
     }
@@ -105,6 +113,10 @@ pub struct Preview {
     /// Number of selected keys whose value already matches the backup, but whose time to live the restore may change.
     /// These keys have a time to live in the cluster, in the backup or in both. The restore applies the backup's.
     pub other_ttls: u64,
+    /// Number of keys under the restored prefix that are in the cluster but not in the backup. The restore leaves them
+    /// in place, although they may contradict the restored keys, as a newer index entry does. Topics, blobs and tickets
+    /// are not counted. The number is 0 when restoring a single key, or only missing keys.
+    pub extra: u64,
     /// Messages that explain what the restore would skip: one for each selected topic or blob that can't be restored in
     /// full, and one for any WebSocket access tickets.
     pub left_out: Vec<String>,
@@ -177,7 +189,11 @@ impl Verified {
         let has_parts = may_have_parts(&selection.bytes);
         let only_missing = selection.only_missing;
         let keys = selection.keys();
-        let preview = Mutex::new(Preview::default());
+        // Count all keys first, and let the comparison subtract those that the backup has. In this order, a key that
+        // expires meanwhile can't hide an extra key.
+        let counts_extra = compares_keys && !selection.is_one_key && !only_missing;
+        let extra = if counts_extra { count_ordinary_keys(client, &selection.target()).await? } else { 0 };
+        let preview = Mutex::new(Preview { extra, ..Preview::default() });
 
         let mut chosen = Chosen::default();
         let may_have_tickets = TICKETS.starts_with(&selection.bytes);
@@ -247,6 +263,15 @@ impl Verified {
     }
 }
 
+/// Counts the cluster's keys under `prefix`, except for tickets and the parts of topics and blobs.
+async fn count_ordinary_keys(client: &Client, prefix: &[u8]) -> Result<u64> {
+    // Only its value tells a part from an application's key with a similar name.
+    let scan = client.scan_prefix(prefix);
+    let entries = if may_have_parts(prefix) { scan } else { scan.keys_only() }.stream();
+    let is_ordinary = |entry: KeyEntry| !is_ticket(&entry.key) && !import::is_part(&entry.key, &entry.value);
+    Ok(entries.try_fold(0, |count, entry| ready(Ok(count + u64::from(is_ordinary(entry))))).await?)
+}
+
 async fn compare_batch(
     client: &Client,
     batch: Vec<KeyEntry>,
@@ -263,6 +288,10 @@ async fn compare(client: &Client, mut entry: KeyEntry, selection: &Selection, pr
         entry.key = import::add_prefix(prefix, &entry.key)?;
     }
     let present = client.get(&entry.key).consistency(Consistency::Linearizable).await?;
+    if present.is_some() && !is_ticket(&entry.key) {
+        let mut preview = lock(preview);
+        preview.extra = preview.extra.saturating_sub(1);
+    }
     match present {
         None => lock(preview).missing += 1,
         Some(_) if selection.only_missing => {}

@@ -75,7 +75,7 @@ class Tool:
         return self.time_total(f"count {PREFIX}")
 
     def scan(self) -> float:
-        return self.time_listing(f"scan {PREFIX}")
+        return self.time_listing(f"scan {PREFIX} -o raw")
 
     def back_up(self, name: str) -> float:
         secs, _ = self.run(f"backup {self.directory / name}")

@@ -86,7 +86,7 @@ def train(cluster: Cluster) -> None:
     call_singly(cluster.node(2).client, "/kv.v1.Kv/Get", [message(key) for key in keys * 3])
     call_singly(cluster.node(3).client, "/kv.v1.Topics/Publish", [message(b"news", key) for key in keys[:1_000]])
     call_by_http(cluster.node(1).http)
-    subprocess.run(cluster.command("scan bench/"), stdout=subprocess.DEVNULL, env=ENVIRONMENT, check=True)
+    subprocess.run(cluster.command("scan bench/ -o raw"), stdout=subprocess.DEVNULL, env=ENVIRONMENT, check=True)
 
 
 def main() -> None:

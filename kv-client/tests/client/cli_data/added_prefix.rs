@@ -24,10 +24,10 @@ fn only_ordinary_keys_are_copied_and_nothing_outside_the_prefix_changes() {
     let (cluster, [import, restore]) = saved();
     cluster.ok("topic delete t --yes");
     let before = cluster.ok("scan -o raw");
-    for (command, code) in [(import, 4), (restore, 0)] {
+    for command in [import, restore] {
         let copied = cluster.kv(&format!("{command} --add-prefix copy/"));
-        copied.fails(code, "topics and blobs are left out");
-        copied.fails(code, "tickets");
+        copied.fails(4, "topics and blobs are left out");
+        copied.fails(4, "tickets");
         assert_eq!(cluster.ok("scan copy/"), "copy/a\told\ncopy/{ada}b\told\n");
         assert!(json(&cluster.ok("export copy/{"))["ttl_ms"].is_u64());
 

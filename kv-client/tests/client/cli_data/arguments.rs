@@ -52,7 +52,9 @@ fn a_dash_after_the_separator_never_reads_standard_input() {
 
     cluster.run(&words("put k -"), b"piped").ok();
     assert_eq!(cluster.ok("get k"), "piped");
-    cluster.run(&words("put --file /dev/stdin -- -"), b"-").ok();
+    cluster.run(&words("put k --file -"), b"as a file").ok();
+    assert_eq!(cluster.ok("get k"), "as a file");
+    cluster.run(&words("put --file - -- -"), b"-").ok();
     assert_eq!(cluster.ok("get -- -"), "-");
     cluster.ok("put -- - other");
     cluster.ok("del -- -");
@@ -118,8 +120,16 @@ fn an_entry_is_only_split_into_lines_if_raw_output_was_requested() {
     cluster.ok("put tmp/x\nusers/admin v");
     cluster.ok("put tmp/y one\n");
     cluster.ok("put tmp/z one\ntwo");
-    assert_eq!(cluster.ok("scan tmp/ --keys-only"), "tmp/x\\nusers/admin\ntmp/y\ntmp/z\n");
-    assert_eq!(cluster.ok("scan tmp/"), "tmp/x\\nusers/admin\tv\ntmp/y\tone\ntmp/z\tone\\ntwo\n");
+    let altered = |line: &str| {
+        let listed = cluster.kv(line);
+        listed.fails(1, "complete, but not exact");
+        listed.out
+    };
+    assert_eq!(altered("scan tmp/ --keys-only"), "tmp/x\\nusers/admin\ntmp/y\ntmp/z\n");
+    assert_eq!(altered("scan tmp/"), "tmp/x\\nusers/admin\tv\ntmp/y\tone\ntmp/z\tone\\ntwo\n");
+    assert_eq!(altered("scan tmp/y"), "tmp/y\tone\n");
+    altered("count tmp/ --by /");
+    assert_eq!(cluster.ok("scan tmp/y --keys-only"), "tmp/y\n");
     assert_eq!(cluster.ok("scan tmp/ -o raw"), "tmp/x\nusers/admin\tv\ntmp/y\tone\n\ntmp/z\tone\ntwo\n");
     assert_eq!(cluster.ok("get tmp/y"), "one\n");
     assert_eq!(cluster.run(&words("txn"), b"get tmp/z\nincr n 1").ok().lines().count(), 2);
@@ -127,7 +137,8 @@ fn an_entry_is_only_split_into_lines_if_raw_output_was_requested() {
     cluster.ok("topic create t --queue --group g");
     cluster.ok("publish t mail\n");
     cluster.ok("publish t mail\nrefund");
-    assert_eq!(cluster.ok("subscribe t --from start --limit 2"), "mail\nmail\\nrefund\n");
+    assert_eq!(cluster.ok("subscribe t --from start --limit 1"), "mail\n");
+    assert_eq!(altered("subscribe t --from start --limit 2"), "mail\nmail\\nrefund\n");
     assert_eq!(cluster.ok("consume t --group g --limit 1"), "mail\n");
     let refused = cluster.kv("consume t --group g --limit 1");
     refused.fails(1, "-o json");

@@ -48,7 +48,7 @@ fn a_dump_is_decoded_in_each_of_its_forms() {
         assert_eq!(cluster.ok("export"), UNLEASED, "{dump}");
         cluster.ok("del --all-keys --yes");
     }
-    from_file(&cluster, r#"{"header":{"revision":1}}"#, "").fails(0, "has no entry");
+    assert_eq!(from_file(&cluster, r#"{"header":{"revision":1}}"#, "").ok(), "0\n");
     from_file(&cluster, &pretty, "--from-line 20").fails(2, "leave --from-line out");
 }
 
@@ -92,7 +92,7 @@ fn a_dump_that_has_lost_its_fields_makes_no_key_permanent_unasked() {
     for options in ["", "--leased skip", "--leased 60s"] {
         from_pipe(&cluster, &stripped, options).fails(2, "may have had a lease");
     }
-    assert_eq!(cluster.ok("export"), "");
+    assert_eq!(cluster.ok("export"), "[]\n");
     assert_eq!(from_pipe(&cluster, &stripped, "--leased permanent").ok(), "5\n");
 
     let pair = json(&stripped)["kvs"][0].to_string();
@@ -107,7 +107,7 @@ fn an_incomplete_dump_fails() {
     from_file(&cluster, cut, "").fails(2, "cut short");
     from_file(&cluster, &DUMP.replace("AP4K", "no base64"), "").fails(2, "is no base64");
     from_file(&cluster, &DUMP.replace("lease", "Lease"), "").fails(2, "unknown field `Lease`");
-    assert_eq!(cluster.ok("export"), "");
+    assert_eq!(cluster.ok("export"), "[]\n");
 
     from_pipe(&cluster, cut, "").fails(2, "Import the whole dump again");
     from_file(&cluster, &DUMP.replace("],", r#"],"more":true,"#), "--leased skip").fails(4, "without --limit");
@@ -139,7 +139,7 @@ fn the_files_of_other_stores_and_commands_get_advice_that_fits() {
     for redis in ["REDIS0011\u{fa}\tredis-ver", "*2\r\n$6\r\nSELECT\r\n"] {
         from_file(&cluster, redis, "").fails(2, "copy_from_redis.py");
     }
-    assert_eq!(cluster.ok("export"), "");
+    assert_eq!(cluster.ok("export"), "[]\n");
 
     let export = cluster.path("export.jsonl");
     fs::write(&export, UNLEASED).unwrap();

@@ -80,7 +80,20 @@ fn an_invalid_file_writes_nothing_and_a_pipe_reports_where_to_resume() {
     assert_eq!(cluster.ok("scan"), "a\t1\n");
     assert_eq!(cluster.run(&[b"import", path, b"--from-line=4"], b"").ok(), "1\n");
     assert_eq!(cluster.ok("scan"), "a\t1\nc\t3\n");
-    assert!(cluster.kv("import -").err.contains("has no entry"));
+}
+
+#[test]
+fn an_export_without_keys_is_imported_and_empty_input_is_not() {
+    let cluster = Cluster::start();
+    let export = cluster.ok("export");
+    assert_eq!(cluster.run(&words("import -"), export.as_bytes()).ok(), "0\n");
+
+    let path = cluster.path("empty");
+    for empty in ["", "\n", "\u{feff} \r\n"] {
+        fs::write(&path, empty).unwrap();
+        cluster.kv(&format!("import {path}")).fails(2, "the input is empty");
+        cluster.run(&words("import -"), empty.as_bytes()).fails(2, "the input is empty");
+    }
 }
 
 #[test]

@@ -71,7 +71,7 @@ def scans(options: Namespace) -> Table:
 
 def scan_figures(cluster: Cluster, first: int) -> Figures:
     before = cluster.fresh_counts()
-    entries = output(*cluster.command(f"scan --from {data.key(first)} --limit {SCAN_ENTRIES}")).splitlines()
+    entries = output(*cluster.command(f"scan --from {data.key(first)} --limit {SCAN_ENTRIES} -o json")).splitlines()
     used = cluster.fresh_counts() - before
     if len(entries) != SCAN_ENTRIES:
         raise Failure(f"a scan has found {len(entries)} of {SCAN_ENTRIES} entries")

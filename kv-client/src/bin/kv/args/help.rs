@@ -21,8 +21,10 @@ pub(super) const BACKUP: Groups = &[
     ("Encryption", &["encrypt_to", "no_encryption"]),
 ];
 
-pub(super) const RESTORE: Groups =
-    &[("What to restore", &["at", "prefix", "key", "only_missing", "add_prefix", "skip_damaged", "with_users"])];
+pub(super) const RESTORE: Groups = &[(
+    "What to restore",
+    &["at", "prefix", "key", "only_missing", "keep_extra", "add_prefix", "skip_damaged", "with_users"],
+)];
 
 pub(super) const UNDO: Groups = &[("What to undo", &["prefix", "from", "to", "skip_changed"])];
 
@@ -38,7 +40,7 @@ Exit codes:
   1   failure
   2   wrong usage
   3   not found
-  4   a condition did not hold
+  4   a condition did not hold, or data was left out
   5   the cluster is unavailable
   6   the deadline passed
   7   permission denied

@@ -63,7 +63,7 @@ pub(crate) enum Command {
     /// Write a key
     ///
     /// A value of - reads standard input. After --, it is rejected, so that a script never reads its own input by
-    /// accident. `kv put --file /dev/stdin -- KEY` stores any value.
+    /// accident. `kv put --file - -- KEY` stores any value.
     ///
     /// put, del, ttl and txn refuse to change part of a topic or blob. Use `kv topic delete` or `kv blob rm`.
     #[command(examples = &[
@@ -84,8 +84,9 @@ pub(crate) enum Command {
     /// no error.
     ///
     /// Unless you pass -o raw explicitly, each piped entry stays on one line: a value's final newline ends the line,
-    /// and other line breaks, as well as tabs in keys, are escaped. With -o json, keys and values that are not valid
-    /// UTF-8 appear in `key_hex` and `value_hex`.
+    /// and other line breaks, as well as tabs in keys, are escaped. If that alters any entry, kv prints the whole list
+    /// and exits with status 1. With -o json, keys and values that are not valid UTF-8 appear in `key_hex` and
+    /// `value_hex`.
     #[command(examples = &["kv scan user/", "kv scan user/ --reverse --limit 10 --keys-only"])]
     Scan(Scan),
     /// Count keys and their bytes, and add up counters
@@ -154,11 +155,8 @@ pub(crate) enum Command {
     Topic(TopicCommand),
     /// Publish a message, or one for each line of standard input
     ///
-    /// An empty line publishes an empty message.
-    ///
-    /// Input is read as text up to the first binary line. From there on, lines are published unchanged, apart from the
-    /// trailing LF or CR LF. A line is binary if it contains a control character other than tab, form feed or escape,
-    /// or if it ends with LF and is not valid UTF-8.
+    /// An empty line publishes an empty message. A line with a NUL byte or a lone CR is rejected, so publish a binary
+    /// message with --file.
     #[command(examples = &["kv publish mails 'welcome ada' --delay 15m", "kv publish news < lines.txt"])]
     Publish(Publish),
     /// Print a topic's messages as they arrive
@@ -179,7 +177,8 @@ pub(crate) enum Command {
     /// Write keys to standard output as JSON lines
     ///
     /// The keys are read from one snapshot. If an export fails or is interrupted, it ends with an unfinished entry, or
-    /// with a line whose only field is `incomplete`. `kv import` rejects both.
+    /// with a line whose only field is `incomplete`. `kv import` rejects both, and empty input too. An export of no
+    /// keys is written as `[]`.
     #[command(examples = &["kv export user/ > users.jsonl"])]
     Export(Export),
     /// Load keys from a kv export or an etcd dump
@@ -202,7 +201,7 @@ pub(crate) enum Command {
     /// Restore a whole backup, or some of its keys
     ///
     /// A full restore needs an empty cluster. With --prefix, --key or --only-missing, the cluster may already contain
-    /// keys.
+    /// keys. If such a restore leaves out a topic, a blob or tickets, kv writes the rest and exits with status 4.
     #[command(option_groups = help::RESTORE)]
     #[command(examples = &["kv restore /var/backups/kv", "kv restore /var/backups/kv --prefix orders/ --only-missing"])]
     Restore(Restore),

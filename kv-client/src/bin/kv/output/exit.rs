@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use kv_client::{Error, ErrorKind, Outcome};
+use kv_client::{Error, ErrorKind, Outcome, console::counted};
 use kv_common::text::shown_lines;
 
 /// Advice to print when the cluster may have issued a new authentication token that the user never received.
@@ -44,6 +44,13 @@ impl Exit {
     /// Creates an `Exit` for a command that failed partway. `state` tells the user how far the command got.
     pub(crate) fn stopped(error: Error, state: impl Into<String>) -> Self {
         Self::Stopped(error, state.into())
+    }
+
+    /// Creates an `Exit` for an import or restore that wrote `written` keys, but skipped the data that `reasons`
+    /// describe. The exit code is 4, as for a failed condition.
+    pub(crate) fn left_out(reasons: &[String], written: u64) -> Self {
+        let message = format!("{}\n    Everything else was written: {}.", reasons.join("\nkv: "), counted(written));
+        Self::Status(4, Some(message))
     }
 
     /// Writes the message to standard error and returns the exit code.

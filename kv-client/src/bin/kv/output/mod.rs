@@ -42,8 +42,8 @@ pub(crate) struct Output {
     is_terminal: bool,
     /// Whether the user chose the format. Only then may an entry span several raw lines.
     is_chosen: bool,
-    /// Whether the note about escaped entries has already been printed.
-    has_warned: Cell<bool>,
+    /// Whether [`Output::raw_line`] altered a key or value to keep it on one line.
+    has_altered: Cell<bool>,
 }
 
 impl Output {
@@ -52,7 +52,12 @@ impl Output {
     pub(crate) fn new(format: Option<Format>) -> Self {
         let is_terminal = io::stdout().is_terminal();
         let usual = if is_terminal { Format::Table } else { Format::Raw };
-        Self { format: format.unwrap_or(usual), is_terminal, is_chosen: format.is_some(), has_warned: Cell::new(false) }
+        Self {
+            format: format.unwrap_or(usual),
+            is_terminal,
+            is_chosen: format.is_some(),
+            has_altered: Cell::new(false),
+        }
     }
 
     /// Writes `bytes` to standard output verbatim.
@@ -81,8 +86,10 @@ impl Output {
     ///
     /// Unless the user asked for raw output, an entry is always exactly one line, since a script would take further
     /// lines for other entries. A value's final newline then ends the line, and a field or value that would still break
-    /// the line is escaped.
+    /// the line is escaped. Both make the line ambiguous, which [`Output::check_exact`] reports.
     pub(crate) fn raw_line(&self, text: &mut Vec<u8>, fields: &[&[u8]], value: Option<&[u8]>) {
+        // A message has no fields. Its final newline is its line ending, as in the input of `kv publish`.
+        let loses_newline = !self.is_chosen && !fields.is_empty() && value.is_some_and(|value| value.ends_with(b"\n"));
         let has_separator = |field: &[u8]| memchr2(b'\t', b'\n', field).is_some();
         let fields = fields.iter().map(|field| (*field, !self.is_chosen && has_separator(field)));
         let value = value.map(|value| match self.escapes(value) {
@@ -91,8 +98,8 @@ impl Output {
         });
 
         for (field, is_escaped) in fields.chain(value) {
-            if is_escaped && !self.has_warned.replace(true) {
-                eprintln!("kv: a key or value with a tab or line break is escaped; -o json prints it exactly");
+            if (is_escaped || loses_newline) && !self.has_altered.replace(true) {
+                eprintln!("kv: a tab or line break in a key or value is escaped or dropped; -o json prints it exactly");
             }
             match is_escaped || self.is_terminal {
                 true => text.extend_from_slice(shown(field).as_bytes()),
@@ -102,6 +109,14 @@ impl Output {
         }
         text.pop();
         text.push(b'\n');
+    }
+
+    /// Fails if [`Output::raw_line`] altered any entry, so that a script doesn't mistake the output for the stored
+    /// data. Commands that list data call this after their last line. Commands that write don't, because a script
+    /// would retry the write.
+    pub(crate) fn check_exact(&self) -> Result<(), Exit> {
+        let message = "the output is complete, but not exact; pass -o json, or -o raw for unescaped bytes";
+        if self.has_altered.get() { Err(Exit::Failure(message.to_owned())) } else { Ok(()) }
     }
 
     /// Returns whether `value` has several lines, and is therefore escaped in the default output to a pipe or file.

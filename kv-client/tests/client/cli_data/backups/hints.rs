@@ -208,7 +208,7 @@ fn the_hints_for_repeating_a_restore_keep_its_backup() {
     cluster.ok(&format!("restore {url} --prefix a {}", unconfirmed.options("confirm the above")));
     assert_eq!(cluster.ok("get a"), "good");
 
-    added.fails(0, "restore the prefix tickets/");
+    added.fails(4, "restore the prefix tickets/");
     cluster.ok(&format!("restore {url} --prefix tickets/ {}", added.options("to repeat this restore")));
     cluster.ok(&revoke);
 }

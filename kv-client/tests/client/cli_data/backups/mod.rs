@@ -49,7 +49,7 @@ impl Cluster {
     /// Exports the cluster's data as one string per key, containing the key, its value and whether it has a TTL.
     fn content(&self) -> Vec<String> {
         let entry = |line: &str| format!("{} {} {}", json(line)["key"], json(line)["value"], line.contains("\"ttl"));
-        self.ok("export").lines().map(entry).collect()
+        self.ok("export").lines().filter(|line| *line != "[]").map(entry).collect()
     }
 
     /// Returns the path of `name` in the cluster's temporary directory, which is removed along with the cluster.
@@ -175,7 +175,7 @@ fn a_prefix_is_restored_after_a_warning_about_overwritten_keys() {
     for line in ["put key-10 new", "put key-1x new", "put key-20 new", "del key-11"] {
         cluster.ok(line);
     }
-    let restore = format!("restore {url} --prefix key-1");
+    let restore = format!("restore {url} --prefix key-1 --keep-extra");
     cluster.kv(&restore).fails(2, "other values of 1 key\n  key-10\n");
     assert_eq!(cluster.content().len(), 100);
     assert_eq!(cluster.ok(&format!("{restore} --yes")), "OK  11 keys written\n");

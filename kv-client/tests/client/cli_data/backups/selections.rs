@@ -18,6 +18,61 @@ fn only_the_missing_keys_come_back_and_newer_values_stay() {
 }
 
 #[test]
+fn keys_that_the_backup_is_missing_must_be_kept_or_deleted_on_purpose() {
+    let (cluster, url) = backed_up();
+    // The deleted key must not cancel out the extra one.
+    for line in ["put key-10 new", "del key-11", "put key-1x extra", "put outside new"] {
+        cluster.ok(line);
+    }
+    let restore = format!("restore {url} --prefix key-1 --yes");
+    assert_eq!(json(&cluster.ok(&format!("{restore} --dry-run -o json")))["extra"], 1);
+    let refused = cluster.kv(&restore);
+    refused.fails(2, "--keep-extra");
+    refused.fails(2, "`kv del` the prefix \"key-1\"");
+    assert_eq!(cluster.ok("get key-10"), "new");
+
+    cluster.ok(&format!("{restore} --only-missing"));
+    cluster.ok(&format!("{restore} --keep-extra"));
+    assert_eq!(cluster.ok("get key-1x"), "extra");
+    cluster.ok("del --prefix key-1 --yes");
+    assert_eq!(cluster.ok(&restore), "OK  11 keys written\n");
+
+    // A copy is compared with its target, and not with the original keys.
+    cluster.ok("put key-1x extra");
+    cluster.ok(&format!("{restore} --add-prefix old/"));
+    cluster.ok("put old/key-1x extra");
+    cluster.kv(&format!("{restore} --add-prefix old/")).fails(2, "the prefix \"old/key-1\"");
+}
+
+#[test]
+fn a_restore_that_leaves_out_a_topic_writes_the_rest_and_fails() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    for line in ["put a old", "topic create jobs", "publish jobs old", &format!("backup {url}"), "put a new"] {
+        cluster.ok(line);
+    }
+    // Neither messages, blobs nor tickets count as extra keys.
+    for line in ["publish jobs new", "ticket issue ada --all", "blob put b/x -"] {
+        cluster.ok(line);
+    }
+
+    let restore = format!("restore {url} --prefix= --yes");
+    let partial = cluster.kv(&restore);
+    partial.fails(4, "Everything else was written: 1 key");
+    assert_eq!(partial.out, "");
+    assert_eq!(cluster.ok("get a"), "old");
+    let partial = cluster.kv(&format!("{restore} -o json"));
+    partial.fails(4, "the topic jobs is left out");
+    assert_eq!(json(&partial.out)["written"], 1);
+
+    // Deleting the prefix would also delete the live topic.
+    cluster.ok("put b extra");
+    let refused = cluster.kv(&restore);
+    refused.fails(2, "--keep-extra");
+    assert!(!refused.err.contains("`kv del`"), "{refused:?}");
+}
+
+#[test]
 fn a_single_key_comes_back_without_those_that_begin_like_it() {
     let (cluster, url) = backed_up();
     let value = cluster.ok("get key-1");
@@ -84,7 +139,7 @@ fn a_revoked_ticket_comes_back_only_on_request() {
 
     for selection in ["--only-missing", "--prefix ti"] {
         cluster.ok("del tickets/17");
-        cluster.kv(&format!("restore {url} {selection}")).fails(0, "tickets of WebSockets are left out");
+        cluster.kv(&format!("restore {url} {selection}")).fails(4, "tickets of WebSockets are left out");
         cluster.kv(&revoke).fails(3, "no such ticket");
         assert_eq!(cluster.ok("get tickets/17"), "concert");
     }

@@ -75,9 +75,9 @@ fn a_restore_leaves_a_live_queue_alone_and_brings_a_deleted_one_back() {
     cluster.publish("waiting-1\nwaiting-2");
     cluster.ok("del orders/1");
 
-    cluster.kv(&format!("restore {url} --prefix= --yes")).fails(0, "the topic jobs is left out");
+    cluster.kv(&format!("restore {url} --prefix= --yes")).fails(4, "the topic jobs is left out");
     cluster.kv(&format!("restore {url} --prefix topics/jobs/ --yes")).fails(2, "kv topic delete jobs");
-    cluster.kv(&format!("restore {url} --only-missing")).fails(0, "the topic jobs is left out");
+    cluster.kv(&format!("restore {url} --only-missing")).fails(4, "the topic jobs is left out");
     assert_eq!(cluster.ok("get orders/1"), "tea");
     assert_eq!(cluster.consume(), ["waiting-1", "waiting-2"]);
 

@@ -32,7 +32,7 @@ pub(crate) struct Restore {
     /// The directory or object store URL of the backups
     #[arg(required_unless_present = "cancel")]
     url: Option<String>,
-    /// The backup to restore, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
+    /// The backup to restore, by id, time (with Z or an offset) or age such as 5m; a time or age selects the last
     /// backup up to then. Defaults to the newest
     ///
     /// A backup's time comes from the clock of the machine that took it, and the backup can include slightly later
@@ -51,6 +51,13 @@ pub(crate) struct Restore {
     /// Without --prefix or --key, this restores every missing key.
     #[arg(long)]
     only_missing: bool,
+    /// Keep the keys under the prefix that the backup doesn't have; without this option, nothing is written if there
+    /// are any
+    ///
+    /// Such keys can contradict the restored ones, for example in an index. To get exactly the backup's keys, delete
+    /// the prefix first, or use `kv undo`.
+    #[arg(long, conflicts_with = "cancel")]
+    keep_extra: bool,
     /// Put this prefix before every key, to restore a copy into a live cluster; topics and blobs are then skipped
     ///
     /// The prefix can't contain `{`, which would change hash tags, or overlap a reserved prefix. If a key would exceed
@@ -121,6 +128,7 @@ pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Resu
     if args.dry_run {
         return prepared.print_dry_run(&args, &new_users, output);
     }
+    prepared.check_extra_keys(&args)?;
     if (prepared.needs_confirmation() || !new_users.is_empty()) && !args.yes {
         confirm(&prepared.backup)?;
     }
@@ -138,15 +146,19 @@ pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Resu
     let writing = prepared.write(&client, args.with_users);
     let (written, users, mut left_out) =
         session.with_progress_and_cleanup(writing).await.map_err(exit_with_state(&state))?;
-    left_out.iter().for_each(|sentence| eprintln!("kv: {sentence}"));
-    left_out.extend(prepared.left_out());
+    // `--skip-damaged` accepts the loss of corrupt shards. Anything else that is left out makes the restore fail.
+    left_out.extend(prepared.preview().iter().flat_map(|preview| preview.left_out.clone()));
+    let incomplete = (!left_out.is_empty()).then(|| Exit::left_out(&left_out, written));
+    left_out.extend_from_slice(prepared.verified.left_out());
 
     if output.format == Format::Json {
-        return output.line(json!({ "id": id, "written": written, "users": users, "left_out": left_out }));
+        output.line(json!({ "id": id, "written": written, "users": users, "left_out": left_out }))?;
+    } else if incomplete.is_none() {
+        let users = if users.is_empty() { String::new() } else { format!("; users added: {}", users.join(", ")) };
+        let rest = if left_out.is_empty() { "" } else { "; parts of the backup are left out, see above" };
+        output.line(format!("OK  {} written{users}{rest}", counted(written)))?;
     }
-    let users = if users.is_empty() { String::new() } else { format!("; users added: {}", users.join(", ")) };
-    let rest = if left_out.is_empty() { "" } else { "; parts of the backup are left out, see above" };
-    output.line(format!("OK  {} written{users}{rest}", counted(written)))
+    incomplete.map_or(Ok(()), Err)
 }
 
 /// Chooses and verifies the backup to restore, and compares it with the cluster's current contents.
@@ -225,6 +237,19 @@ impl PreparedRestore {
         }))
     }
 
+    /// Fails if the cluster has keys under the restored prefix that the backup doesn't have, unless the user chose to
+    /// keep them.
+    fn check_extra_keys(&self, args: &Restore) -> Result<(), Exit> {
+        let has_extra = self.preview().is_some_and(|preview| preview.extra > 0);
+        let Some(selection) = args.selection().filter(|_| has_extra && !args.keep_extra) else { return Ok(()) };
+        let mut advice = format!("to keep the extra keys, add --keep-extra, and --at {}", self.backup.id);
+        // Never advise deleting data that the restore would not bring back.
+        if self.left_out().is_empty() {
+            advice += &format!(". To drop them, first `kv del` the prefix \"{}\"", shown(&selection.target()));
+        }
+        Err(Exit::Usage(format!("nothing was written; {advice}")))
+    }
+
     fn needs_confirmation(&self) -> bool {
         self.preview().is_some_and(|preview| self.is_foreign || preview.overwritten + preview.other_ttls > 0)
     }
@@ -238,6 +263,7 @@ impl PreparedRestore {
             Format::Json => output.line(json!({
                 "id": self.backup.id, "dry_run": true, "would_write": to_write, "missing": missing,
                 "overwritten": overwritten, "users": users, "left_out": self.left_out(),
+                "extra": self.preview().map_or(0, |seen| seen.extra),
             })),
             _ => output.line(format!("OK  {} would be written; nothing was", counted(to_write))),
         }
@@ -273,7 +299,7 @@ fn exit_unchanged(error: Error) -> Exit {
     exit_with_state(if matches!(error, Error::Damaged(_)) { corruption_advice } else { UNCHANGED })(error)
 }
 
-fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, args: &Restore) {
+fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, extra, .. }: &Preview, args: &Restore) {
     let which = if args.key.is_some() { "for this key" } else { "with this prefix" };
     if args.only_missing {
         return eprintln!("it has {} {which}, of which the cluster lacks {missing}", counted(*keys));
@@ -286,6 +312,9 @@ fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. 
     }
     if *other_ttls > 0 {
         eprintln!("it would change only the time to live of {}", counted(*other_ttls));
+    }
+    if *extra > 0 {
+        eprintln!("extra keys, which the cluster has under this prefix but the backup doesn't: {extra}");
     }
 }
 

@@ -50,7 +50,7 @@ pub(crate) struct UndoCommand {
     /// a key and its write is lost.
     #[arg(long)]
     prefix: OsString,
-    /// The earlier backup, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
+    /// The earlier backup, by id, time (with Z or an offset) or age such as 5m; a time or age selects the last
     /// backup before then
     ///
     /// Both backups must be intact and belong to this cluster. The undo is rejected if the cluster went through a
@@ -112,7 +112,7 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
     }
     if args.dry_run {
         eprintln!("{} would be undone; nothing was written", counted(preview.undone));
-        return print_json(&window, &preview, false, output);
+        return print_json(&window, &preview, false, output).and_then(|()| output.check_exact());
     }
 
     let mut report = preview.clone();

@@ -64,7 +64,8 @@ async fn count(source: Source, keys: Keys, wanted: Count, output: &Output) -> Re
             }
         }
     }
-    output.write_chunk(text).await
+    output.write_chunk(text).await?;
+    output.check_exact()
 }
 
 fn row((prefix, totals): (&Bytes, &Totals)) -> [String; 7] {

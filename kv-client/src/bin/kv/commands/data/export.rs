@@ -66,6 +66,10 @@ async fn read(common: &Common, Export { range, no_snapshot, .. }: Export, record
             records.write(batch.iter().map(record::of_entry)).await?;
             bar.inc(batch.len() as u64);
         }
+        // `kv import` rejects empty input, which is what an export leaves if it is killed before its first entry.
+        if bar.position() == 0 {
+            records.write([json!([])]).await?;
+        }
         records.finish().await
     })
     .await;

@@ -125,6 +125,7 @@ impl<'a> List<'a> {
     pub(crate) async fn end(mut self) -> Result<(), Exit> {
         match self.output.format {
             Format::Table if self.listed == 0 => self.output.line("no keys"),
+            Format::Raw => self.output.check_exact(),
             _ => self.records.finish().await,
         }
     }

@@ -44,7 +44,9 @@ pub(crate) async fn run(client: Client, wanted: Subscribe, output: &Output) -> R
         Err(Exit::Error(error)) if error.kind() == kv_client::ErrorKind::Denied => Err(Exit::stopped(error, resume)),
         Err(Exit::Failure(why)) => Err(Exit::Failure(format!("{why}\n    {resume}"))),
         ended => ended.inspect(|()| eprintln!("{resume}")),
-    }
+    }?;
+    // An endless subscription only ends by a signal, so its exit code says nothing about the messages.
+    if wanted.limit.is_some() { output.check_exact() } else { Ok(()) }
 }
 
 struct Follower<'a> {

@@ -265,7 +265,7 @@ async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit>
         }
         output.write_chunk(text).await?;
     }
-    if header.is_some() { output.line("no blobs") } else { Ok(()) }
+    if header.is_some() { output.line("no blobs") } else { output.check_exact() }
 }
 
 async fn collect(bucket: Bucket, is_deep: bool, output: &Output) -> Result<(), Exit> {

@@ -59,10 +59,6 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// channel is full. The writer has its own buffer of the same size.
 const READ_AHEAD: usize = 32;
 
-/// Exit code of an import that skipped a topic, a blob, a ticket or an etcd key. It is the same code as for a failed
-/// condition.
-const EXIT_SKIPPED: u8 = 4;
-
 /// Arguments of `kv import`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = LINES)]
@@ -210,8 +206,6 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
                 reader.join().map_err(|_| Exit::Failure(format!("{name} was not read to its end. {resume}")))?;
             if first_ticket_line.load(Ordering::Relaxed) != u64::MAX {
                 report.left_out.extend(import.tickets.is_none().then(|| TICKETS_SKIPPED_MESSAGE.to_owned()));
-            } else if imported == 0 && import.from_line == 1 && report.leased == 0 && report.left_out.is_empty() {
-                eprintln!("kv: {name} has no entry; if it is an export, the export had no keys or never started");
             }
             print_result(written, report, output)
         }
@@ -237,8 +231,7 @@ fn print_result(Imported { written, mut left_out }: Imported, report: Report, ou
 
     left_out.extend(report.left_out);
     if !left_out.is_empty() {
-        let message = format!("{}\n    Everything else was written: {}.", left_out.join("\nkv: "), counted(written));
-        return Err(Exit::Status(EXIT_SKIPPED, Some(message)));
+        return Err(Exit::left_out(&left_out, written));
     }
     let mut object = json!({ "imported": written });
     if report.leased > 0 {

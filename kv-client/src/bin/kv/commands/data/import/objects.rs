@@ -20,6 +20,8 @@ use memchr::{memchr_iter, memchr3};
 const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
 const NOT_AN_OBJECT: &str = "this is not a JSON object; write entries such as {\"key\":\"a\",\"value\":\"1\"}. From \
     etcd, dump with `etcdctl get -w json`. Instead of a Redis or Valkey dump, use the manual's copy_from_redis.py";
+const EMPTY: &str =
+    "the input is empty; if this is an export, it never began: export again. To import no keys, write []";
 const ENDS_EARLY: &str = "the JSON ends too early";
 const INPUT_ENDS_EARLY: &str =
     "the JSON ends too early; if this is an export, it is incomplete: export again, and import all of it";
@@ -64,6 +66,8 @@ pub(super) struct Objects<R> {
     line: u64,
     offset: usize,
     is_in_array: bool,
+    /// Whether an object or an array has begun. Otherwise the input is empty so far.
+    has_json: bool,
     /// The partially read outer object of an etcd dump. Set while the elements of the dump's `kvs` array are being
     /// read.
     dump: Option<OpenObject>,
@@ -104,7 +108,15 @@ pub(super) fn open(mut input: impl Read, from_line: u64) -> Result<Objects<impl 
             let text =
                 text::reader(Cursor::new(first).chain(BufReader::new(input))).map_err(|error| unreadable(1, &error))?;
             let text = BufReader::with_capacity(64 * 1024, text);
-            return Ok(Objects { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None });
+            return Ok(Objects {
+                text,
+                from_line,
+                line: 1,
+                offset: 0,
+                is_in_array: false,
+                has_json: false,
+                dump: None,
+            });
         }
     };
     Err(InputError { line: 1, cause: cause.to_owned() })
@@ -197,6 +209,7 @@ impl<R: Read> Objects<R> {
     /// reported for that line. If `behind` is `None`, it is reported for the current line.
     fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), InputError> {
         while let Some(byte) = self.peek()? {
+            self.has_json |= matches!(byte, b'{' | b'[');
             match (byte, self.is_in_array) {
                 (b'\n' | b'{', _) => break,
                 (b']', _) if self.dump.is_some() => break,
@@ -233,6 +246,9 @@ impl<R: Read> Objects<R> {
                 line,
                 cause: format!("the input ends here, before --from-line {}", self.from_line),
             });
+        }
+        if !self.has_json {
+            return Err(InputError { line: 1, cause: EMPTY.to_owned() });
         }
         if self.is_in_array || self.dump.is_some() {
             return Err(InputError {
