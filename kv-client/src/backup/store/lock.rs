@@ -187,7 +187,9 @@ impl<'a> StoreLock<'a> {
             // The listing is sorted by name, so this keeps each holder's last marker.
             let mut last_markers = BTreeMap::new();
             last_markers.extend(others.iter().map(|(name, other)| (&name[..HOLDER_DIGITS], other)));
-            if last_markers.values().any(|other| other.size == 0 && age(other, now) < STALE_AFTER) {
+            // A marker dated far in the future is stale too: its holder was killed while the store's clock was fast.
+            let is_fresh = |other: &ObjectMeta| age(other, now) < STALE_AFTER && written_at(other) < now + STALE_AFTER;
+            if last_markers.values().any(|other| other.size == 0 && is_fresh(other)) {
                 refusal = format!(
                     "another backup is writing to {url}; wait for it to finish, or for a minute if it was killed"
                 );

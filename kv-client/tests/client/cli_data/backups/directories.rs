@@ -5,6 +5,7 @@ use std::{
     fs::{self, Permissions},
     os::unix::fs::{MetadataExt, PermissionsExt, chown},
     path::Path,
+    time::{Duration, SystemTime},
 };
 
 use super::{Cluster, files};
@@ -66,4 +67,15 @@ fn all_that_a_backup_writes_belongs_to_the_owner_of_the_directory() {
     for path in ["", "files", "hashes", "backups", "running"].iter().flat_map(|folder| files(&url, folder)) {
         assert_eq!(path.metadata().unwrap().uid(), owner, "{path:?}");
     }
+}
+
+#[test]
+fn a_lock_marker_from_a_fast_clock_does_not_block_backups() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    cluster.ok(&format!("backup {url}"));
+    fs::create_dir_all(format!("{url}/running")).unwrap();
+    let marker = fs::File::create(format!("{url}/running/0123456789ab0001")).unwrap();
+    marker.set_modified(SystemTime::now() + Duration::from_hours(30 * 24)).unwrap();
+    cluster.ok(&format!("backup {url}"));
 }
