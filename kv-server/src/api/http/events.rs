@@ -85,8 +85,8 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let query = &call.query;
     query.allow("a watch", &["prefix", "from", "to", "key", "after", "initial", "keys_only", "ids"])?;
     let range = match query.key()? {
-        None => query.range(),
-        Some(key) if query.range() == v1::KeyRange::default() => {
+        None => query.range()?,
+        Some(key) if query.range()? == v1::KeyRange::default() => {
             v1::KeyRange { from: key.as_bytes().clone(), to: successor(key.as_bytes()), ..Default::default() }
         }
         Some(_) => return Err(Problem::invalid("a watch takes `key` or a range; leave one out")),

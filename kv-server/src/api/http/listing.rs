@@ -68,7 +68,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     })?;
 
     let request = v1::ScanRequest {
-        range: Some(query.range()),
+        range: Some(query.range()?),
         reverse: query.switch("reverse")?,
         // Fetch one extra entry to find out whether there is a next page.
         limit: Some(limit as u64 + 1),

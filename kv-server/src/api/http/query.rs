@@ -141,10 +141,14 @@ impl Query {
         Key::new(unescaped(path).map_err(|cause| Error::invalid(format!("the key {cause}")))?)
     }
 
-    /// Returns the key range given by the `prefix`, `from` and `to` parameters.
-    pub(super) fn range(&self) -> v1::KeyRange {
+    /// Returns the key range given by the `prefix`, `from` and `to` parameters. Rejects an empty `to`, which the
+    /// wire format would take for a range without an end.
+    pub(super) fn range(&self) -> Result<v1::KeyRange, Error> {
+        if self.bytes("to").is_some_and(|to| to.is_empty()) {
+            return Err(Error::invalid("`to` is empty, and no key is below that; leave it out to go to the end"));
+        }
         let [prefix, from, to] = ["prefix", "from", "to"].map(|name| self.bytes(name).unwrap_or_default());
-        v1::KeyRange { prefix, from, to }
+        Ok(v1::KeyRange { prefix, from, to })
     }
 
     /// Improves an "invalid range" error by saying which of the query parameters in `names` is too long. The original
@@ -220,7 +224,7 @@ mod tests {
         let first = Query::parse("prefix64=+/8=&reverse&after=a&to=b+%2B").unwrap();
         let next = Query::parse(&first.with_after(&all)).unwrap();
         assert_eq!(
-            next.range(),
+            next.range().unwrap(),
             v1::KeyRange { prefix: vec![0xfb, 0xff].into(), from: Bytes::new(), to: "b +".into() }
         );
         assert_eq!((next.bytes("after"), next.switch("reverse")), (Some(all.into()), Ok(true)));

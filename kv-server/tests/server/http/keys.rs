@@ -243,7 +243,7 @@ async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
         ("GET /v1/keys?reverse=maybe", 400, "true or false"),
         ("GET /v1/watch?after=", 400, "not a watch token"),
         ("GET /v1/watch?key=k&prefix=k", 400, "leave one out"),
-        ("GET /v1/watch?from=b&to=a", 400, "empty"),
+        ("GET /v1/watch?from=b&to=a", 400, "swap them"),
     ] {
         assert_eq!(
             caller.ask(request).await.assert_refused(status, says).json()["kind"],
