@@ -140,8 +140,8 @@ pub(crate) struct Playground {
     /// Run these commands, separated by `;`, and exit with their status.
     #[arg(long, value_name = "COMMANDS")]
     pub(crate) execute: Option<String>,
-    /// For use by programs: print one line of JSON with the cluster's `url`, then one line per command with its
-    /// `status` and `output`.
+    /// For use by programs: print one line of JSON with the cluster's `url` and `http` address, then one line per
+    /// command with its `status` and `output`.
     #[arg(long, conflicts_with = "execute")]
     pub(crate) json: bool,
     /// The log level: error, warn, info, debug, or a filter.

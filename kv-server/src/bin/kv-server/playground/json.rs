@@ -9,12 +9,14 @@ use tokio::sync::mpsc;
 use super::{run::Session, sockets::Sockets};
 use crate::output::{captured, flushed, print_line};
 
-/// Prints the cluster's URL, then runs each input line and prints its result, until end of input or `\quit`.
+/// Prints the cluster's URL and a node's HTTP address, then runs each input line and prints its result, until end of
+/// input or `\quit`.
 pub(super) async fn serve(session: &mut Session, sockets: Option<&Sockets>) {
     let url = session.cluster.url();
+    let http = session.cluster.nodes().find_map(|node| session.cluster.addresses(node)?.http);
     print_line(match sockets {
-        Some(sockets) => json!({ "url": url, "sockets": sockets.url, "ticket": sockets.ticket }),
-        None => json!({ "url": url }),
+        Some(sockets) => json!({ "url": url, "http": http, "sockets": sockets.url, "ticket": sockets.ticket }),
+        None => json!({ "url": url, "http": http }),
     });
 
     let mut lines = input();
