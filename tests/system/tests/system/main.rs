@@ -5,6 +5,7 @@
 mod aged;
 mod chaos;
 mod check;
+mod conformance;
 mod e2e;
 mod layers;
 mod manual;
