@@ -35,12 +35,6 @@ pub fn past_time(typed: &str) -> Result<RangeInclusive<SystemTime>, String> {
     Ok(span)
 }
 
-/// Parses a timestamp like [`past_time`], without the cause of a failure.
-#[must_use]
-pub fn date(typed: &str) -> Option<RangeInclusive<SystemTime>> {
-    past_time(typed).ok()
-}
-
 /// Returns whether `time` is more than [`CLOCK_SKEW_MAX`] ahead of this machine's clock.
 #[must_use]
 pub fn is_in_future(time: SystemTime) -> bool {

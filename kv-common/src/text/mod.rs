@@ -15,7 +15,7 @@ use std::{
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
 pub use self::{
-    date::{CLOCK_SKEW_MAX, date, is_in_future, past_time},
+    date::{CLOCK_SKEW_MAX, is_in_future, past_time},
     duration::{duration, millis, ttl},
     number::{number, number_within, positive, whole_millis, whole_minutes},
     size::{NotSize, exact_size, size, size_as},

@@ -82,11 +82,7 @@ impl FromStr for Start {
             }
             Some(("last", count)) => (text::number(count).ok().map(Self::Last), "write a whole number, as in last:50"),
             Some(("time", time)) => {
-                let start = text::date(time).map(|span| Self::Time(*span.start()));
-                (
-                    start,
-                    "write a time in UTC or with its offset, as in time:2027-01-31T08:00 or time:2027-01-31T09:00+01:00",
-                )
+                return text::past_time(time).map(|span| Self::Time(*span.start())).map_err(invalid);
             }
             Some(("ago", span)) => {
                 let time = text::duration(span).ok().and_then(|span| SystemTime::now().checked_sub(span));

@@ -98,7 +98,7 @@ impl Limits {
 pub struct Subscribe {
     /// The topic to subscribe to
     pub topic: String,
-    /// Where to start: start, now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an
+    /// Where to start: start, now, last:N, offset:N, time:2027-01-31T08:00Z, ago:15m, or the position at which an
     /// earlier subscriber stopped
     #[arg(long, value_name = "POSITION", default_value = "now")]
     pub from: Start,

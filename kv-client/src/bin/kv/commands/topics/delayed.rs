@@ -28,5 +28,5 @@ pub(super) async fn list(topic: Topic, output: &Output) -> Result<(), Exit> {
         }
         output.write_chunk(text).await?;
     }
-    Ok(())
+    output.check_exact()
 }

@@ -96,7 +96,7 @@ pub(crate) enum TopicCommand {
         /// The consumer group to rewind
         #[arg(long)]
         group: String,
-        /// Where to rewind to: start, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or a subscriber's
+        /// Where to rewind to: start, last:N, offset:N, time:2027-01-31T08:00Z, ago:15m, or a subscriber's
         /// position
         #[arg(long, value_name = "POSITION")]
         to: Start,
@@ -111,7 +111,7 @@ pub(crate) enum TopicCommand {
         /// The consumer group whose backlog to skip
         #[arg(long)]
         group: String,
-        /// Where to skip to: now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or a subscriber's position
+        /// Where to skip to: now, last:N, offset:N, time:2027-01-31T08:00Z, ago:15m, or a subscriber's position
         #[arg(long, value_name = "POSITION", default_value = "now")]
         to: Start,
         /// Do not ask for confirmation
