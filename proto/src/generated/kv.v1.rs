@@ -3134,7 +3134,7 @@ pub struct KeyRange {
     /// The inclusive lower bound of the range.
     #[prost(bytes = "bytes", tag = "2")]
     pub from: ::prost::bytes::Bytes,
-    /// The exclusive upper bound of the range. Empty means no upper bound.
+    /// The exclusive upper bound of the range, which must not be below `from`. Empty means no upper bound.
     #[prost(bytes = "bytes", tag = "3")]
     pub to: ::prost::bytes::Bytes,
 }
@@ -8537,7 +8537,8 @@ pub struct TopicSettings {
     /// Whether a publish to a full partition evicts the oldest messages. If false, the publish is rejected.
     #[prost(bool, tag = "7")]
     pub drop_oldest: bool,
-    /// The names of the topic's consumer groups, at most 32. A group is also added automatically by its first claim.
+    /// The names of the topic's consumer groups, at most 32. A group is also added by its first claim, unless the topic is
+    /// a queue that already has groups.
     #[prost(string, repeated, tag = "8")]
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The retry delay after the first failed delivery attempt, in milliseconds. It doubles with each subsequent failure.
@@ -8752,7 +8753,8 @@ pub struct ClaimRequest {
     /// The name of the topic to consume from.
     #[prost(string, tag = "1")]
     pub topic: ::prost::alloc::string::String,
-    /// The name of the consumer group. A new group starts at the oldest stored message.
+    /// The name of the consumer group. A new group starts at the oldest stored message. A queue that has groups rejects
+    /// any other group with NOT_FOUND.
     #[prost(string, tag = "2")]
     pub group: ::prost::alloc::string::String,
     /// Maximum number of messages to claim, up to 128. 0 (unset) means 1. The claimed messages total at most 2 MiB.
