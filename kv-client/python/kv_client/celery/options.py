@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any
 
 from kv_client import Invalid
@@ -47,7 +48,9 @@ def check_broker_options(url: str, options: Mapping[str, Any]) -> None:
     harmless = _KOMBU_OPTIONS | _HARMLESS_OPTIONS | {"global_keyprefix", "queue_name_prefix"}
     check_options("kv's broker_transport_options", url, options, _BROKER_OPTIONS, harmless)
 
-    if float(options.get("visibility_timeout") or 0) > options.get("hold", DEFAULT_HOLD_SECS):
+    hold = options.get("hold", DEFAULT_HOLD_SECS)
+    hold_secs = hold.total_seconds() if isinstance(hold, timedelta) else hold
+    if (timeout := options.get("visibility_timeout")) and float(timeout) > hold_secs:
         raise Invalid(
             "kv redelivers a running task after `hold`, which is shorter than your `visibility_timeout`. Set `hold` "
             "instead in broker_transport_options"

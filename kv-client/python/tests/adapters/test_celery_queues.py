@@ -4,6 +4,7 @@ import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 
 import celery
 import kombu
@@ -190,6 +191,7 @@ def test_a_task_queue_that_shares_the_event_prefix_is_not_temporary(app, app_kv)
     [
         {"broker_transport_options": {"visibility_timeout": 43_200, "confirm_publish": True, "socket_timeout": 5}},
         {"broker_transport_options": {"visibility_timeout": 200_000, "hold": 200_000}},
+        {"broker_transport_options": {"visibility_timeout": 200_000, "hold": timedelta(days=3)}},
         {"broker_transport_options": {"global_keyprefix": "", "master_name": None}},
         {"result_backend_transport_options": {"visibility_timeout": 43_200, "retry_policy": {"timeout": 5}}},
         {"task_default_queue_type": "quorum"},
