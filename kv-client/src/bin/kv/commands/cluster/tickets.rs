@@ -102,7 +102,8 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
     }
 
     let rights = Rights { user, all, subscribe, publish, read, write, read_keys, write_keys, unterminated };
-    rights.check().map_err(Exit::Usage)?;
+    // During an upgrade, the put may reach a node that doesn't check the prefixes.
+    rights.check().and_then(|()| rights.check_new_prefixes()).map_err(Exit::Usage)?;
     let value = json!(rights).to_string();
     if value.len() > RIGHTS_BYTES_MAX {
         let advice =
