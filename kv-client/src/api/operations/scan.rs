@@ -81,7 +81,7 @@ impl Scan {
 
     pub(crate) fn of_partition(backend: Backend, Partition(partition): &Partition) -> Self {
         let KeyRange { from, to } = &partition.range;
-        let keys = to.as_ref().map_or_else(|| Keys::range(from..), |to| Keys::range(from..to));
+        let keys = to.as_ref().map_or_else(|| Keys::range(from..), |to| Keys::range(from..to.max(from)));
         Self { arc: partition.arc, ..Self::new(backend, keys) }
     }
 

@@ -35,8 +35,9 @@ async fn keeps_its_moment(client: &Client, prefix: &str) -> kv_client::Result<()
     assert_eq!(snapshot.count(keys()).await?.sum, 7);
     assert_eq!(snapshot.count_by(prefix, "/").await?.values().map(|totals| totals.sum).collect::<Vec<_>>(), [3, 4]);
     assert_eq!(snapshot.map_reduce(keys(), |entry| entry.number().unwrap(), i64::max).await?, Some(4));
-    assert_eq!(snapshot.count("z".."a").await?.keys, 0);
-    assert_eq!(client.snapshot("z".."a").await?.scan("z".."a").await?.len(), 0);
+    let beyond_prefix = || Keys::prefix("a").from("z");
+    assert_eq!(snapshot.count(beyond_prefix()).await?.keys, 0);
+    assert_eq!(client.snapshot(beyond_prefix()).await?.scan(beyond_prefix()).await?.len(), 0);
 
     assert_fails(snapshot.get("other").await, ErrorKind::Invalid, "outside");
     assert_fails(snapshot.scan(..).await, ErrorKind::Invalid, "outside");

@@ -108,7 +108,7 @@ fn ttl_unless(flag: &str, is_set: bool, millis: u64) -> Result<Option<Ttl>, Erro
     match (is_set, millis) {
         (false, _) => Ttl::from_millis(millis).map(Some),
         (true, 0) => Ok(None),
-        (true, _) => Err(Error::invalid(format!("the request has both ttl_ms and {flag}; leave one out"))),
+        (true, _) => Err(Error::invalid(format!("the request has both a time to live and {flag}; leave one out"))),
     }
 }
 

@@ -33,7 +33,7 @@ async fn counts_equal_a_scan(client: &Client) {
     let groups: Vec<_> = groups.iter().map(|(prefix, totals)| format!("{} {}", text(prefix), totals.keys)).collect();
     assert_eq!(groups, ["k/ 6", "k/long/ 299", "k/max/ 20"]);
     assert_eq!(reported, all.keys);
-    for none in [Keys::prefix("x"), Keys::range("z".."a"), Keys::range(.."")] {
+    for none in [Keys::prefix("x"), Keys::prefix("a").from("z"), Keys::range(.."")] {
         assert_eq!(client.count(none).await.unwrap(), Totals::default());
     }
 }

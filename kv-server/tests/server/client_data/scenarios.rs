@@ -49,7 +49,7 @@ async fn scans(client: &Client) {
     assert_eq!(keys(&client.scan(&all[3]..=&all[5]).await.unwrap()), all[3..=5]);
     assert_eq!(keys(&client.scan(Keys::prefix("scan/").from(&all[1_298])).await.unwrap()), all[1_298..]);
     assert_eq!(keys(&client.scan(Keys::key("scan")).await.unwrap()), ["scan"]);
-    for empty in [scan().limit(0), client.scan("z".."a"), client.scan(..""), client.scan_prefix(b"\xff\xff")] {
+    for empty in [scan().limit(0), client.scan("z".."z"), client.scan(..""), client.scan_prefix(b"\xff\xff")] {
         assert_eq!(empty.await.unwrap(), []);
     }
     let large: Vec<_> = (0..4).map(|number| format!("large/{{tag}}/{number}")).collect();
@@ -322,7 +322,8 @@ pub(crate) async fn refusals(client: &Client) -> Vec<String> {
         (transact(new().put("no/new", "v").require("{no}c", Revision(7))).await, Conflict, "\"{no}c\" is absent"),
         (client.lock("no/lock").wait(Duration::ZERO).await.err(), Conflict, "is held by another"),
         (client.lock("").await.err(), Invalid, "key"),
-        (client.watch("b".."a").await.err(), Invalid, "is empty"),
+        (client.watch("b".."b").await.err(), Invalid, "is empty"),
+        (client.scan("b".."a").await.err(), Invalid, "swap them"),
         (client.watch(Keys::key("")).await.err(), Invalid, "key"),
         (client.watch_prefix("other/").after(token.clone()).await.err(), Invalid, "on other keys"),
         (client.watch_prefix("no/").after(foreign).await.err(), Invalid, "of another cluster"),

@@ -73,7 +73,7 @@ async fn watches_of_one_stream_are_cancelled_and_refused_one_by_one() {
         (watch(2, "k/"), "two watches"),
         (v1::WatchRequest { after: token, ..watch(4, "l/") }, "other keys"),
         (v1::WatchRequest { after: "nonsense".into(), ..watch(4, "k/") }, "not a watch token"),
-        (v1::WatchRequest { range: backwards, ..watch(4, "") }, "empty"),
+        (v1::WatchRequest { range: backwards, ..watch(4, "") }, "swap them"),
     ] {
         let id = request.id;
         watches.send(request);
