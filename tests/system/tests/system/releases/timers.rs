@@ -159,6 +159,7 @@ async fn check_postponed(client: &Client, origin: Origin) {
 
     // A newly added group also receives the parked (stored but unlisted) messages.
     until_newest_level(client).await;
+    postponed.group("successors").add().await.unwrap();
     take_jobs(&postponed, "successors", 1).await;
 
     let first_to_wait = match origin {
