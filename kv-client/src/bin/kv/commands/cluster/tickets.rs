@@ -102,14 +102,15 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
     }
 
     let rights = Rights { user, all, subscribe, publish, read, write, read_keys, write_keys, unterminated };
-    // During an upgrade, the put may reach a node that doesn't check the prefixes.
-    rights.check().and_then(|()| rights.check_new_prefixes()).map_err(Exit::Usage)?;
+    rights.check().map_err(Exit::Usage)?;
     let value = json!(rights).to_string();
     if value.len() > RIGHTS_BYTES_MAX {
         let advice =
             format!("a ticket's rights can take at most {RIGHTS_BYTES_MAX} bytes; give fewer and wider prefixes");
         return Err(Exit::Usage(advice));
     }
+    // During an upgrade, the put may reach a node that doesn't check the prefixes.
+    rights.check_new_prefixes().map_err(Exit::Usage)?;
 
     let ticket = ticket::generate();
     let key = ticket::key_of(&ticket).map_err(Exit::Failure)?;
