@@ -44,7 +44,7 @@ impl Rights {
 
     /// Declares that `prefix`, as passed to [`read`](Self::read()) or [`write`](Self::write()), deliberately ends in a
     /// letter or digit. The cluster otherwise rejects such a prefix, because `tenant1` also covers `tenant10/`, unless
-    /// the user already has it. This method grants nothing by itself.
+    /// the user already has it. This method alone grants nothing.
     pub fn unterminated(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.unterminated.push(Bytes::copy_from_slice(prefix.as_ref()));
         self

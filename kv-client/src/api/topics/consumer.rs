@@ -39,7 +39,7 @@ impl Topic {
     /// Joins a consumer group. The topic's messages are divided among the group's consumers. A new group starts at the
     /// oldest stored message.
     ///
-    /// An unknown group is created, unless the topic is a queue that already has groups. Add a further group to a queue
+    /// An unknown group is created, unless the topic is a queue that already has groups. Add another group to a queue
     /// with [`Group::add`], or list it in the options of [`Self::create_if_absent`].
     ///
     /// # Errors
