@@ -28,13 +28,13 @@ class Row:
     differs: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def features(self) -> set[str]:
-        """Returns what an interface must support to run this row, in the notation of the table's `lacks`."""
+        """Returns what an interface must support to run this row, in the notation of the table's `unsupported`."""
         parameters = {f"{self.operation}.{name}" for name in self.parameters}
         return {self.operation, *parameters, *(["user"] if self.user != "root" else [])}
 
     def obstacle(self, interface: str) -> str | None:
         """Returns the table's reason why `interface` can't express this row, or `None` if it must run the row."""
-        reasons = [reason for feature, reason in LACKS[interface].items() if feature in self.features()]
+        reasons = [reason for feature, reason in UNSUPPORTED[interface].items() if feature in self.features()]
         return reasons[0] if reasons else self.cannot.get(interface)
 
 
@@ -77,6 +77,6 @@ def read_rows(sections: dict[str, Any]) -> Iterator[Row]:
 
 
 _table = expand(tomllib.loads(Path(__file__).with_name("cases.toml").read_text(encoding="utf-8")))
-LACKS: dict[str, dict[str, str]] = _table.pop("lacks")
+UNSUPPORTED: dict[str, dict[str, str]] = _table.pop("unsupported")
 USERS: dict[str, dict[str, list[str]]] = _table.pop("users")
 ROWS = list(read_rows(_table))

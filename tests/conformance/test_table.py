@@ -15,7 +15,7 @@ from drivers.http import Http
 from drivers.python import Python
 from drivers.remote import Rust, TypeScript
 from store import Store
-from table import LACKS, ROWS, USERS, Row, hours
+from table import ROWS, UNSUPPORTED, USERS, Row, hours
 
 DRIVERS: dict[str, Callable[[Cluster, str], Driver]] = {
     "rust": lambda cluster, user: Rust(cluster.url(user)),
@@ -107,11 +107,11 @@ def test_each_parameter_also_has_a_row_that_succeeds(interface: str) -> None:
 
 
 def test_each_exception_names_an_interface_and_a_reason() -> None:
-    assert LACKS.keys() == DRIVERS.keys()
+    assert UNSUPPORTED.keys() == DRIVERS.keys()
     features = {feature for row in ROWS for feature in row.features()}
-    assert {feature for lacks in LACKS.values() for feature in lacks} - features == set()
+    assert {feature for missing in UNSUPPORTED.values() for feature in missing} - features == set()
 
-    exceptions = [(interface, reason) for interface, lacks in LACKS.items() for reason in lacks.values()]
+    exceptions = [(interface, reason) for interface, missing in UNSUPPORTED.items() for reason in missing.values()]
     for row in ROWS:
         exceptions += row.cannot.items()
         exceptions += [(interface, difference["because"]) for interface, difference in row.differs.items()]
