@@ -10,7 +10,7 @@ use common::Failed;
 use kv_client::Client;
 
 const REQUESTS_MAX: i64 = 3;
-const WINDOW: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_mins(1);
 
 /// Counts a request against the user's rate limit. Returns `None` if the request is allowed, or otherwise how long the
 /// user must wait before retrying.

@@ -20,7 +20,7 @@ pub const OUTSTANDING_MAX: usize = 1_024;
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Maximum time that a node spends on an operation, even if the client set a later deadline.
-pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
+pub const DEADLINE_MAX: Duration = Duration::from_mins(1);
 
 /// Maximum size of a message between two nodes, in bytes. A larger message closes the connection.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;

@@ -21,7 +21,7 @@ pub(crate) const ARGUMENT_BYTES_MAX: usize = 256 << 20;
 const ITEM_BYTES: usize = 64;
 /// Maximum duration accepted as an argument. The Rust client already rejects durations above 100 years if they are to
 /// be stored. This limit keeps the remaining ones, such as timeouts, from overflowing a clock.
-const TIME_MAX: Duration = Duration::from_secs(200 * 365 * 24 * 3_600);
+const TIME_MAX: Duration = Duration::from_hours(200 * 365 * 24);
 
 /// Implements `FromPyObject` for an argument type, given a function that converts the Python object.
 macro_rules! argument {

@@ -57,7 +57,7 @@ pub(crate) fn items_of_scan(
     after: Option<Key>,
     limit: Option<Unsigned>,
 ) -> impl futures_util::Stream<Item = kv_client::Result<Item>> {
-    let after = after.map(|key| key.0).unwrap_or_default();
+    let after = after.map_or_default(|key| key.0);
     let scanning = ResumableScan { scan, after, remaining: limit.map(|limit| limit.0), entries: None };
     stream::unfold(scanning, ResumableScan::next)
 }

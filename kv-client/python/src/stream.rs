@@ -161,7 +161,7 @@ impl Stream {
     /// Returns the watch token or subscriber position from which to resume after the items taken so far.
     #[getter]
     fn place(&self) -> Result<String> {
-        Ok(self.0.get()?.buffer.borrow().resume_position.as_ref().map(ToString::to_string).unwrap_or_default())
+        Ok(self.0.get()?.buffer.borrow().resume_position.as_ref().map_or_default(ToString::to_string))
     }
 
     /// Returns a call that waits until an item is available or the stream ends.

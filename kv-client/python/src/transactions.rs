@@ -68,7 +68,7 @@ impl Step {
 
     #[staticmethod]
     fn publish(topic: Text, value: Value, key: Option<Key>) -> Self {
-        Self(Action::Publish { topic: topic.0, key: key.map(|key| key.0).unwrap_or_default(), value: value.0 })
+        Self(Action::Publish { topic: topic.0, key: key.map_or_default(|key| key.0), value: value.0 })
     }
 
     #[staticmethod]

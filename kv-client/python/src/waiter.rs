@@ -67,7 +67,7 @@ pub(crate) fn enable_debug_log(is_enabled: bool) {
 /// Returns the warnings and debug events that the client logged since this function was last called.
 #[pyfunction]
 pub(crate) fn take_log() -> Vec<crate::log::Record> {
-    Runtime::running().map(|runtime| runtime.log.take()).unwrap_or_default()
+    Runtime::running().map_or_default(|runtime| runtime.log.take())
 }
 
 /// Runs calls and collects their results for Python. It owns a socket that becomes readable when results are available

@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// Minimum time for which a failing backup step is retried. The client's deadline is used instead if it is longer.
-const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT_MIN: Duration = Duration::from_mins(1);
 /// Maximum backoff between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum backoff while a node is overloaded, unless the node requests a much longer delay. The backoff is kept short

@@ -13,7 +13,7 @@
 //! for node in admin.nodes().await? {
 //!     println!("node {} is {} and holds {} replicas", node.node, node.standing.name(), node.replicas);
 //! }
-//! let drain = admin.drain(NodeId(2)).wait(Duration::from_secs(600));
+//! let drain = admin.drain(NodeId(2)).wait(Duration::from_mins(10));
 //! let progress = drain.on_progress(|progress| println!("{progress}")).await?;
 //! if !progress.is_done() {
 //!     println!("node 2 still holds replicas; the cluster keeps moving them");

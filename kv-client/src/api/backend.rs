@@ -234,7 +234,7 @@ impl LazyCluster {
 impl Backend {
     /// Creates a backend for a cluster. If `connected` is `None`, the first call discovers the cluster.
     pub(super) fn of_cluster(settings: Settings, connected: Option<ConnectedCluster>) -> Self {
-        let found = Arc::new(connected.map(OnceLock::from).unwrap_or_default());
+        let found = Arc::new(connected.map_or_default(OnceLock::from));
         Self::new(Store::Cluster(LazyCluster { found, discovery_locks: Arc::default() }), settings)
     }
 

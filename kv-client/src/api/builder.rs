@@ -100,8 +100,7 @@ impl ClientBuilder {
         let dial = &mut self.settings.dial;
         let (mut list, query) = url.split_once('?').map_or((url, None), |(list, query)| (list, Some(query)));
         if let Some((credential, rest)) = list.rsplit_once('@') {
-            let credential =
-                percent_decode_str(credential.strip_prefix("kv://").unwrap_or(credential)).decode_utf8_lossy();
+            let credential = percent_decode_str(credential.trim_prefix("kv://")).decode_utf8_lossy();
             let fits = |(user, token): &(&str, &str)| is_name(user) && !token.trim().is_empty() && !token.contains(':');
             let (user, token) =
                 credential.split_once(':').filter(fits).ok_or_else(|| invalid(REDACTED_ADDRESS_MESSAGE.to_owned()))?;
@@ -170,7 +169,7 @@ impl ClientBuilder {
     /// use std::time::Duration;
     ///
     /// let client = kv_client::Client::builder().url("kv://kv-0:7101,kv-1:7101")?;
-    /// let client = client.connect_deadline(Duration::from_secs(60)).connect().await?;
+    /// let client = client.connect_deadline(Duration::from_mins(1)).connect().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -336,7 +335,7 @@ async fn wait_for_dns(addresses: &[String], until: Instant) -> bool {
 
 /// Parses and validates the addresses in a URL of the form `kv://host:port,host:port`.
 fn parse(url: &str) -> Result<Vec<String>> {
-    let list = url.strip_prefix("kv://").unwrap_or(url);
+    let list = url.trim_prefix("kv://");
     if let Some((scheme, _)) = list.split_once("://") {
         return Err(invalid(format!("the address begins with {scheme}://; write kv://host:port,host:port")));
     }
@@ -410,7 +409,7 @@ fn parse_query(query: &str) -> Result<Query> {
 /// opened.
 fn check(address: &str) -> Result<()> {
     let port = address.rsplit_once(':').filter(|(host, _)| {
-        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let bare = host.strip_circumfix('[', ']');
         let host = bare.unwrap_or(host);
         !host.is_empty()
             && host

@@ -158,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    const TIMEOUT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_mins(1);
 
     fn overloaded() -> Error {
         Error::overloaded("the memtables are full", 100)

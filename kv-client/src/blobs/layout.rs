@@ -29,7 +29,7 @@ use crate::{
 
 /// Duration of an upload's lease. The upload is considered abandoned if its writer does not renew the lease within this
 /// time.
-pub(super) const LEASE: Duration = Duration::from_secs(60);
+pub(super) const LEASE: Duration = Duration::from_mins(1);
 /// The state of a blob upload that is either still being written or awaiting garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {

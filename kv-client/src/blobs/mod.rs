@@ -67,7 +67,7 @@ use crate::{
 /// part of the storage format.
 pub const PIECE_BYTES: usize = 512 * 1024;
 /// The default grace period before obsolete blob pieces are deleted. See [`Bucket::grace`].
-pub const GRACE_DEFAULT: Duration = Duration::from_secs(15 * 60);
+pub const GRACE_DEFAULT: Duration = Duration::from_mins(15);
 /// Maximum number of blob pieces that one upload or download transfers concurrently.
 const CONCURRENT_PIECES_MAX: usize = 16;
 /// Timeout for each request of a blob upload or download, as a multiple of the client's usual timeout. It is generous

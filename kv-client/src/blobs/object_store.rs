@@ -229,7 +229,7 @@ impl MultipartUpload for Multipart {
 
 /// Returns the prefix of all blob names under `path`: the path with a trailing slash, or an empty string for the root.
 fn directory(path: Option<&Path>) -> String {
-    path.filter(|path| !path.as_ref().is_empty()).map_or_else(String::new, |path| format!("{path}/"))
+    path.filter(|path| !path.as_ref().is_empty()).map_or_default(|path| format!("{path}/"))
 }
 
 fn meta(blob: &Blob) -> Result<ObjectMeta> {

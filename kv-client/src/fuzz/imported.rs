@@ -42,7 +42,7 @@ async fn export() -> Vec<KeyEntry> {
     topic.create(TopicOptions::default()).await.unwrap();
     topic.group("g").add().await.unwrap();
     topic.publish_batch(["a", "b"]).await.unwrap();
-    topic.publish("c").id("once").delay(Duration::from_secs(3_600)).await.unwrap();
+    topic.publish("c").id("once").delay(Duration::from_hours(1)).await.unwrap();
     client.blobs("b").put("file", "bytes").await.unwrap();
     client.scan(..).await.unwrap()
 }

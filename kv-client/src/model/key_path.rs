@@ -99,7 +99,7 @@ fn decode(key: &[u8]) -> Option<Vec<KeyPart>> {
     let mut parts = vec![root];
 
     for segment in segments {
-        let tag = segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
+        let tag = segment.strip_circumfix('{', '}');
         let part = KeyPart::decode(tag.unwrap_or(segment))?;
         path = if tag.is_some() { path.tag(part.clone()) } else { path.part(part.clone()) };
         parts.push(part);

@@ -12,7 +12,7 @@ pub use kv_core::types::{NodeId, Revision, ShardId, Token};
 pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
 
 /// Maximum timeout of a call. Longer deadlines are capped at this value.
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_hours(24);
 
 /// A key's value and revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
     use crate::model::types::Entry;
 
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn claim(sent: Moment) -> Arc<Claim> {
         Arc::new(Claim::new("lock".into(), "me".into(), HOUR, Revision(7), sent))

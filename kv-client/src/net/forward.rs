@@ -196,7 +196,7 @@ mod tests {
             (NodeId(2), &address),
             (ShardId(1), Epoch(1)),
             operation,
-            Duration::from_secs(60),
+            Duration::from_mins(1),
         );
         let refused = asked.await.unwrap_err();
         assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::NoQuorum, Outcome::NotApplied));

@@ -145,8 +145,8 @@ impl MemoryKv {
     /// use std::time::Duration;
     ///
     /// let kv = kv_client::testing::MemoryKv::new();
-    /// kv.client().put("session/7", "ada").ttl(Duration::from_secs(3600)).await?;
-    /// kv.advance(Duration::from_secs(3600));
+    /// kv.client().put("session/7", "ada").ttl(Duration::from_hours(1)).await?;
+    /// kv.advance(Duration::from_hours(1));
     /// assert_eq!(kv.client().get("session/7").await?, None);
     /// # Ok(()) }
     /// ```

@@ -123,7 +123,7 @@ impl Rights {
 }
 
 fn is_pattern(pattern: &str) -> bool {
-    let name = pattern.strip_suffix('*').unwrap_or(pattern);
+    let name = pattern.trim_suffix('*');
     pattern == "*" || Name::new(Bytes::copy_from_slice(name.as_bytes())).is_ok()
 }
 

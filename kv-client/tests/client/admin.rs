@@ -3,6 +3,7 @@
 
 use crate::fake;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use fake::{AdminOperation, Cluster, Stage};
@@ -12,7 +13,7 @@ use kv_client::{
 };
 use kv_proto::v1::{self, Standing as Wanted};
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 /// Starts a fake four-node cluster whose feature level supports membership changes. Node 4 has no replicas yet.
 fn four_node_cluster() -> Cluster {
@@ -232,7 +233,7 @@ async fn an_operation_that_is_not_accepted_yet_is_retried_while_its_caller_waits
         reasons.extend(progress.steps.first().map(|step| step.reason.clone()));
     });
     assert!(waited.await.unwrap().is_done());
-    assert!(matches!(&reasons[0], Reason::NotTaken(why) if why.contains("agreeing")), "{reasons:?}");
+    assert_matches!(&reasons[0], Reason::NotTaken(why) if why.contains("agreeing"), "{reasons:?}");
 }
 
 #[tokio::test]

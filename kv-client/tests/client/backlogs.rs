@@ -13,7 +13,7 @@ use kv_core::level::Level;
 use kv_proto::{convert::message_to_value, v1::TopicMessage};
 use kv_server::testing::{TestCluster, until};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 /// Timeout for every wait. Only a failing test should reach it.
 const TIMEOUT: Duration = Duration::from_secs(90);
 

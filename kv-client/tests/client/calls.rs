@@ -15,7 +15,7 @@ fn refusal(kind: v1::ErrorKind, outcome: v1::Outcome) -> v1::ErrorDetail {
 
 /// Maximum wall-clock time for which a `StoppedClock` stays frozen, so that a broken client fails the test instead of
 /// hanging.
-const STOPPED_MAX: Duration = Duration::from_secs(60);
+const STOPPED_MAX: Duration = Duration::from_mins(1);
 
 /// A guard that freezes the client's tokio clock until it is dropped. Only `tokio::time::advance` moves the clock in
 /// the meantime.
@@ -247,7 +247,7 @@ async fn concurrent_operations_are_batched_and_get_their_own_responses() {
     let client = cluster.client().await;
     client.put("warm", "up").await.unwrap();
     cluster.store.lock().messages.clear();
-    let long_deadline = Duration::from_secs(120);
+    let long_deadline = Duration::from_mins(2);
     let puts = (0..WRITES).map(|number| client.put(format!("key{number}"), "v").deadline(long_deadline).into_future());
     for result in futures_util::future::join_all(puts).await {
         result.unwrap();
@@ -395,7 +395,7 @@ async fn nodes_with_unreachable_announced_addresses_are_asked_where_they_answere
 
     // This client only knows the second node by its advertised address.
     let client = Client::builder().endpoints([&cluster.nodes[0].address]).deadline(Duration::from_millis(300));
-    let client = client.connect_deadline(Duration::from_secs(60)).connect().await.unwrap();
+    let client = client.connect_deadline(Duration::from_mins(1)).connect().await.unwrap();
     let error = client.put("a", "2").await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
     let reported = error.to_string();
@@ -432,7 +432,7 @@ async fn a_client_can_be_created_before_its_cluster_starts() {
     let early = lazy.put("a", "1").deadline(Duration::from_millis(5)).await.unwrap_err();
     assert_eq!((early.kind(), early.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
 
-    let slow_connect = builder.deadline(Duration::from_millis(5)).connect_deadline(Duration::from_secs(60)).connect();
+    let slow_connect = builder.deadline(Duration::from_millis(5)).connect_deadline(Duration::from_mins(1)).connect();
     let mut slow_connect = std::pin::pin!(slow_connect);
     assert!(tokio::time::timeout(Duration::from_millis(10), &mut slow_connect).await.is_err(), "it waits");
     cluster.kill(1);

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use kv_client::{Client, Transaction};
 use kv_server::testing::{TestCluster, until};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const CALLERS: i64 = 60;
 
 /// Takes one item from the stock and writes an order, usually in another shard.

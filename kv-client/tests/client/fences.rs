@@ -5,7 +5,7 @@ use std::time::Duration;
 use kv_client::{Client, Durability, Entry, ErrorKind, Outcome, Previous, Result, Revision, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Asserts that the write failed with `Conflict`, and returns the key that caused the conflict.
 #[track_caller]
@@ -67,7 +67,7 @@ async fn a_fenced_write_keeps_its_options_and_needs_its_locks_in_memory() -> Res
 #[tokio::test]
 async fn a_fenced_write_keeps_its_options_and_needs_its_locks_across_shards() -> Result<()> {
     let cluster = TestCluster::start_with(1, None, |config| config.shards = 3).await.unwrap();
-    let builder = Client::builder().url(&cluster.url())?.deadline(Duration::from_secs(60));
+    let builder = Client::builder().url(&cluster.url())?.deadline(Duration::from_mins(1));
     let client = builder.durability(Durability::Async).connect().await?;
     check_options(&client).await?;
     check_lost_lock(&client).await

@@ -18,7 +18,7 @@ use tokio::{task::JoinSet, time};
 use crate::fake::Cluster;
 
 /// A generous timeout that only a failing test should hit.
-const TIMEOUT: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Creates an empty topic named `room`. The fake node can't create topics, so the topic's keys are copied from an
 /// in-memory store.

@@ -1,5 +1,7 @@
 //! Tests the encoding of `KeyPath` against the vectors that the Python package shares, and against its stated rules.
 
+use std::assert_matches;
+
 use kv_client::{ErrorKind, Event, KeyPart, KeyPath, Keys, testing::MemoryKv};
 use kv_core::{range::KeyRange, ring};
 use serde_json::Value;
@@ -120,7 +122,7 @@ async fn a_path_works_as_a_key_a_prefix_and_a_bound() {
         client.put(key, "v").await.unwrap();
     }
 
-    assert!(matches!(watching.next().await, Some(Ok(Event::Put(entry))) if entry.key == ada.as_str()));
+    assert_matches!(watching.next().await, Some(Ok(Event::Put(entry))) if entry.key == ada.as_str());
     let found = client.scan(ada.clone().part(2)..ada.clone().part(11)).await.unwrap();
     let ids: Vec<_> = found.iter().map(|entry| KeyPath::parts_of(&entry.key).unwrap()[2].integer()).collect();
     assert_eq!(ids, [Some(9_u8), Some(10)]);

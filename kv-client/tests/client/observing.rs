@@ -1,5 +1,6 @@
 //! Tests what an application can observe about its client: spans, debug events and the readiness check.
 
+use std::assert_matches;
 use std::{fs, time::Duration};
 
 use futures_util::FutureExt;
@@ -20,7 +21,7 @@ use tracing_subscriber::fmt::format::FmtSpan;
 use crate::fake;
 
 /// Deadline for calls that must succeed.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 /// Deadline for calls that can't succeed.
 const SHORT: Duration = Duration::from_secs(2);
 
@@ -166,7 +167,7 @@ async fn ready_fails_without_a_quorum_although_status_succeeds() {
     cluster.partition(&[1], &[2, 3]).unwrap();
     cluster.partition(&[2], &[3]).unwrap();
     let error = client.ready().deadline(SHORT).await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error:?}");
+    assert_matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout, "{error:?}");
     assert!((1..=3).any(|shard| error.to_string().starts_with(&format!("shard {shard} is not ready: "))), "{error}");
     client.status().await.unwrap();
 

@@ -13,7 +13,7 @@ use kv_client::{Client, Durability, Error, ErrorKind, Outcome, Result, Transacti
 use kv_core::{level::Level, ring};
 use kv_server::testing::{TestCluster, until};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Asserts that the call failed with `kind` and had no effect, and that its error names `key`.
 #[track_caller]
@@ -272,7 +272,7 @@ async fn a_rejected_write_changes_nothing_and_names_its_key_in_memory() -> Resul
 #[tokio::test]
 async fn a_rejected_write_changes_nothing_and_names_its_key_across_shards() -> Result<()> {
     let cluster = TestCluster::start_with(1, None, |config| config.shards = 3).await.unwrap();
-    let client = Client::builder().url(&cluster.url())?.deadline(Duration::from_secs(60)).connect().await?;
+    let client = Client::builder().url(&cluster.url())?.deadline(Duration::from_mins(1)).connect().await?;
     until(async || client.admin().layout().await.is_ok_and(|layout| layout.level == Level::NEWEST.0)).await;
 
     let shards = client.admin().shards().await?;

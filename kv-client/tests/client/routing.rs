@@ -88,7 +88,7 @@ async fn an_unresponsive_node_does_not_delay_map_updates_from_others() {
     cluster.store.lock().map.nodes.push(node);
     // The deadline is shorter than the 15 s after which the client abandons a hung connection.
     let slow_builder =
-        builder_for_first_node(&cluster).connect_timeout(Duration::from_secs(60)).deadline(Duration::from_secs(8));
+        builder_for_first_node(&cluster).connect_timeout(Duration::from_mins(1)).deadline(Duration::from_secs(8));
     let client = slow_builder.connect().await.unwrap();
     client.put("a", "0").await.unwrap();
     cluster.store.lock().pushes_map = false;
@@ -124,14 +124,14 @@ async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
     let other = Cluster::start(1);
     let addresses = format!("{},{}", other.url(), start_slow_proxy(ours.nodes[0].address.clone()).await);
     let connect = |url: String| {
-        let long_timeout = Duration::from_secs(60);
+        let long_timeout = Duration::from_mins(1);
         Client::builder().url(&url).unwrap().deadline(long_timeout).connect_timeout(long_timeout).connect()
     };
     assert_eq!(connect(addresses.clone()).await.unwrap_err().kind(), ErrorKind::WrongCluster);
     let id = ours.client().await.cluster_id().await.unwrap();
     assert_eq!(connect(format!("{}?cluster={id}", other.url())).await.unwrap_err().kind(), ErrorKind::WrongCluster);
     let expecting_ours = Client::builder().url(&other.url()).unwrap().cluster(id);
-    let refused = expecting_ours.deadline(Duration::from_secs(60)).connect().await.unwrap_err();
+    let refused = expecting_ours.deadline(Duration::from_mins(1)).connect().await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::WrongCluster);
     connect(format!("{addresses}?cluster={id}")).await.unwrap().put("a", "1").await.unwrap();
     assert_eq!((ours.store.lock().revision(), other.store.lock().seen.len()), (1, 0));

@@ -13,7 +13,7 @@ use std::{
 use super::pasted;
 
 /// Maximum tolerated clock skew between machines. A time further in the future than this is assumed to be wrong.
-pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_mins(10);
 
 const EXAMPLES: &str = "write a time in UTC or with its offset, such as 2027-01-31T03:00Z or 2027-01-31T04:00+01:00";
 
@@ -57,7 +57,7 @@ fn is_local_zone_utc() -> bool {
 fn parse(typed: &str) -> Option<(RangeInclusive<SystemTime>, bool)> {
     let text = pasted::text(typed).to_ascii_uppercase();
     let (day, rest) = text.split_at_checked("2027-01-31".len())?;
-    let after_day = rest.strip_prefix(['T', ' ']).unwrap_or(rest);
+    let after_day = rest.trim_prefix(['T', ' ']);
     let zone = after_day.trim_start_matches(|one: char| one.is_ascii_digit() || one == ':' || one == '.');
     let clock = &after_day[..after_day.len() - zone.len()];
 
@@ -87,7 +87,7 @@ fn parse(typed: &str) -> Option<(RangeInclusive<SystemTime>, bool)> {
 /// Parses an unsigned UTC offset in the form `01:00`, `0100` or `01`.
 fn offset(text: &str) -> Option<Duration> {
     let (hours, rest) = text.split_at_checked(2)?;
-    let minutes = if rest.is_empty() { "00" } else { rest.strip_prefix(':').unwrap_or(rest) };
+    let minutes = if rest.is_empty() { "00" } else { rest.trim_prefix(':') };
     let time = humantime::parse_rfc3339(&format!("1970-01-01T{hours}:{minutes}:00Z")).ok()?;
     time.duration_since(UNIX_EPOCH).ok()
 }

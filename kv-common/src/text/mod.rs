@@ -117,8 +117,8 @@ pub fn utf8(bytes: &[u8]) -> Result<&str, String> {
 /// Fails if the line contains a NUL or a lone CR. Either means that the input was not split where its author meant it
 /// to be, so that a comment could swallow the following lines, or garbage could be stored as data.
 pub fn line(bytes: &[u8]) -> Result<&[u8], String> {
-    let line = bytes.strip_suffix(b"\n").unwrap_or(bytes);
-    match line.strip_suffix(b"\r").unwrap_or(line) {
+    let line = bytes.trim_suffix(b"\n");
+    match line.trim_suffix(b"\r") {
         line if line.contains(&0) => Err(format!("it has a NUL byte, so {WIDE_OR_BINARY}")),
         line if line.contains(&b'\r') => Err("it has a lone carriage return (CR); end lines with LF or CR LF".into()),
         line => Ok(line),

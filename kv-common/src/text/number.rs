@@ -63,7 +63,7 @@ pub fn whole_millis<T: TryFrom<u128>>(typed: &str) -> Result<T, String> {
 /// # Errors
 /// Returns a human-readable message unless the text is a whole number of minutes that fits in a `u64`.
 pub fn whole_minutes(typed: &str) -> Result<u64, String> {
-    whole_units(typed, Duration::from_secs(60), "minutes")
+    whole_units(typed, Duration::from_mins(1), "minutes")
 }
 
 fn whole_units<T: TryFrom<u128>>(typed: &str, unit: Duration, unit_name: &str) -> Result<T, String> {

@@ -17,7 +17,7 @@ pub fn text(typed: &str) -> String {
 #[must_use]
 pub fn bare(typed: &str) -> &str {
     let typed = typed.trim_start_matches('\u{feff}').trim();
-    QUOTES.iter().find_map(|(open, close)| typed.strip_prefix(*open)?.strip_suffix(*close)).unwrap_or(typed)
+    QUOTES.iter().find_map(|(open, close)| typed.strip_circumfix(*open, *close)).unwrap_or(typed)
 }
 
 /// Normalizes a setting's keyword value, so that it is accepted in any letter case and with `_` in place of `-`.

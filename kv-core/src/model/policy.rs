@@ -45,7 +45,7 @@ pub enum PolicyChange {
 #[must_use]
 pub fn matches(pattern: &str, host: &str) -> bool {
     let Some((before, after)) = pattern.split_once('*') else { return pattern == host };
-    host.strip_prefix(before).and_then(|rest| rest.strip_suffix(after)).is_some_and(|any| !any.contains(['.', ':']))
+    host.strip_circumfix(before, after).is_some_and(|any| !any.contains(['.', ':']))
 }
 
 #[cfg(feature = "files")]

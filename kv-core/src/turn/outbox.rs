@@ -55,7 +55,7 @@ impl AppliedEntries {
 
     /// Returns the entries recorded since the last call.
     pub(crate) fn take(&mut self) -> Vec<AppliedEntry> {
-        self.0.as_mut().map(std::mem::take).unwrap_or_default()
+        self.0.as_mut().map_or_default(std::mem::take)
     }
 }
 

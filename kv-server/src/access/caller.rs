@@ -80,7 +80,7 @@ impl Caller {
     /// Returns the key prefixes that the caller is currently allowed to read.
     pub(crate) fn readable_prefixes(&self, security: &Security) -> Vec<Bytes> {
         let Some(users) = security.users.table() else { return vec![Bytes::new()] };
-        self.user_in(&users).map(|user| [&user.rights.read[..], &user.rights.write].concat()).unwrap_or_default()
+        self.user_in(&users).map_or_default(|user| [&user.rights.read[..], &user.rights.write].concat())
     }
 
     /// Builds the audit log line that attributes the operation `what` to this caller.

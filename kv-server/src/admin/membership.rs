@@ -133,7 +133,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
                 map: map.as_ref().map(|map| map_to_wire(map.map())),
                 life: cluster_incarnation.number,
                 life_run: cluster_incarnation.run,
-                users: shared.security.users.table().map(|users| users.encode().into()).unwrap_or_default(),
+                users: shared.security.users.table().map_or_default(|users| users.encode().into()),
             })
         }
         _ => Err(Error::unknown(ErrorKind::Timeout, "the shard map does not include the new node yet; try again")),

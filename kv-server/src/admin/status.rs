@@ -29,7 +29,7 @@ pub(crate) async fn node_status(shared: &Shared) -> Result<v1::StatusResponse, E
     let record = shared.identity.cluster().map(|cluster| &cluster.record);
 
     Ok(v1::StatusResponse {
-        cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+        cluster: shared.identity.cluster().map_or_default(|cluster| id_to_wire(cluster.id.0)),
         node: shared.identity.node().0,
         incarnation: id_to_wire(shared.identity.incarnation().0),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -59,8 +59,7 @@ pub(crate) async fn node_status(shared: &Shared) -> Result<v1::StatusResponse, E
         settings: report
             .settings
             .zip(shared.view.map())
-            .map(|(all, map)| settings::to_wire(&all, map.map()))
-            .unwrap_or_default(),
+            .map_or_default(|(all, map)| settings::to_wire(&all, map.map())),
         settings_version: settings.of_cluster().version(),
         vitals: Some(vitals(shared, &report)),
         // While the host is still starting, at least one more member will follow.

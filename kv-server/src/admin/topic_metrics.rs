@@ -34,7 +34,7 @@ use crate::{
 /// Minimum delay between two scans that collect topic metrics. If no topics appear to be in use, the longer
 /// `IDLE_SCAN_INTERVAL` applies instead.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
-const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(120);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_mins(2);
 /// After a scan that collects topic metrics, the next scan is delayed by at least this multiple of the scan's duration.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
 /// Number of keys per page when scanning for topic partitions to collect metrics. The scan stops after `PAGES_MAX`

@@ -103,7 +103,7 @@ pub(crate) fn origin(text: &str) -> Option<String> {
         _ if is_scheme(&scheme) => 0,
         _ => return None,
     };
-    let (host, port) = authority(rest.strip_suffix('/').unwrap_or(rest))?;
+    let (host, port) = authority(rest.trim_suffix('/'))?;
     Some(format!("{scheme}://{host}:{}", port.unwrap_or(usual_port)))
 }
 

@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn any_timeout_is_bounded_or_refused() {
-        let longest = Duration::from_secs(99_999_999 * 3_600);
+        let longest = Duration::from_hours(99_999_999);
         let seeds = vec![b"99999999H".to_vec(), b"250m".to_vec()];
 
         Target { name: "grpc_timeout", runs: 2_000, bytes_max: 32, seeds }.run_on_text(|input| {

@@ -136,7 +136,7 @@ impl DataPath {
 
     /// Returns the full path as the operator configured it, for use in messages.
     pub(crate) fn display_path(&self) -> PathBuf {
-        let mut path = self.held.as_ref().map(|held| held.display_path.clone()).unwrap_or_default();
+        let mut path = self.held.as_ref().map_or_default(|held| held.display_path.clone());
         path.extend(&self.relative);
         path
     }

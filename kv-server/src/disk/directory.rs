@@ -478,6 +478,8 @@ pub(super) fn identity_error(path: &Path, error: IdentityError) -> DirectoryErro
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use kv_core::types::Incarnation;
 
@@ -510,7 +512,7 @@ mod tests {
         assert!(DataDirectory::open(&deep, NODE).unwrap().identity().is_some());
         fs::write(path.path().join("file"), "").unwrap();
         let error = DataDirectory::open(&path.path().join("file/below"), NODE).unwrap_err();
-        assert!(matches!(&error, DirectoryError::Disk(error) if error.message.contains("file/below")), "{error}");
+        assert_matches!(&error, DirectoryError::Disk(error) if error.message.contains("file/below"));
     }
 
     #[test]
@@ -538,7 +540,7 @@ mod tests {
         starts.store(&mut files).unwrap();
         let error = DataDirectory::open(path.path(), NODE).unwrap_err();
         let expected_text = "node 1 has refused it";
-        assert!(matches!(&error, DirectoryError::Foreign(message) if message.contains(expected_text)), "{error}");
+        assert_matches!(&error, DirectoryError::Foreign(message) if message.contains(expected_text));
         fs::write(path.path().join(STARTS_PATH), right).unwrap();
         assert!(DataDirectory::open(path.path(), NODE).is_ok());
     }
@@ -565,7 +567,7 @@ mod tests {
     fn a_directory_is_used_by_one_process_at_a_time() {
         let path = tempfile::tempdir().unwrap();
         let first = DataDirectory::open(path.path(), NODE).unwrap();
-        assert!(matches!(DataDirectory::open(path.path(), NODE), Err(DirectoryError::InUse(_))));
+        assert_matches!(DataDirectory::open(path.path(), NODE), Err(DirectoryError::InUse(_)));
         drop(first);
         assert!(DataDirectory::open(path.path(), NODE).is_ok());
     }
@@ -575,7 +577,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         used(path.path());
         let error = DataDirectory::open(path.path(), NodeId(3)).unwrap_err();
-        assert!(matches!(&error, DirectoryError::Foreign(message) if message.contains("--node 2")), "{error}");
+        assert_matches!(&error, DirectoryError::Foreign(message) if message.contains("--node 2"));
     }
 
     #[test]
@@ -609,7 +611,7 @@ mod tests {
         assert!(directory.has_checkpoints().unwrap());
         drop(directory);
         fs::remove_dir(path.path().join("log")).unwrap();
-        assert!(matches!(DataDirectory::open(path.path(), NODE), Err(DirectoryError::Damaged(_))));
+        assert_matches!(DataDirectory::open(path.path(), NODE), Err(DirectoryError::Damaged(_)));
     }
 
     #[test]

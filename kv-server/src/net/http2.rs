@@ -30,7 +30,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keepalive timeout for client connections. It is long because a proxy stops acknowledging pings while the client
 /// behind it is not reading.
-const CLIENT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
+const CLIENT_KEEPALIVE_TIMEOUT: Duration = Duration::from_mins(1);
 /// HTTP/2 flow-control window per stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// HTTP/2 flow-control window per connection, in bytes.

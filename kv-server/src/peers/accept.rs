@@ -198,7 +198,7 @@ async fn handshake_response(
             let Introduction { start, earlier } = shared.peering.starts.own();
             let welcome = v1::PeerWelcome {
                 protocol: PROTOCOL,
-                cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+                cluster: shared.identity.cluster().map_or_default(|cluster| id_to_wire(cluster.id.0)),
                 node: shared.identity.node().0,
                 incarnation: id_to_wire(shared.identity.incarnation().0),
                 start: start.number,
@@ -312,7 +312,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
 
     let level = level_from_wire(hello.level);
     identity::check_level(node, level, shared.peering.level_needed()).map_err(refusal_to_wire)?;
-    let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map(Incarnation).unwrap_or_default();
+    let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map_or_default(Incarnation);
     Ok(AcceptedPeer {
         node,
         admission,

@@ -65,7 +65,7 @@ fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
     let cluster_incarnation = shared.peering.starts.cluster_incarnation();
     v1::PeerHello {
         protocol: PROTOCOL,
-        cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+        cluster: shared.identity.cluster().map_or_default(|cluster| id_to_wire(cluster.id.0)),
         node: shared.identity.node().0,
         incarnation: id_to_wire(shared.identity.incarnation().0),
         kind: match lane {

@@ -104,7 +104,7 @@ impl NodeIdentity {
 
     /// Returns the cluster's id, or zero before bootstrap.
     pub(crate) fn cluster_id(&self) -> ClusterId {
-        self.cluster.get().map(|cluster| cluster.id).unwrap_or_default()
+        self.cluster.get().map_or_default(|cluster| cluster.id)
     }
 
     /// Returns the id of the cluster that this node's join requests are restricted to, if any. This is the cluster that

@@ -273,6 +273,8 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use kv_core::{
         inbox::Limits,
@@ -304,7 +306,7 @@ mod tests {
         let mut taken = Vec::new();
         assert!(!inbox.take(Time(0), &mut taken));
         assert!(taken.len() >= turn_inputs_max);
-        assert!(matches!(taken[0], Event::Input(Input::Tick)), "load does not keep a tick waiting");
+        assert_matches!(taken[0], Event::Input(Input::Tick), "load does not keep a tick waiting");
         assert!(inbox.push_requests(vec![request()]).is_ok(), "a turn makes room");
     }
 

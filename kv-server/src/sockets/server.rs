@@ -22,7 +22,7 @@ use crate::{
 /// Number of file descriptors reserved for connections to the cluster, the health check port, and connections that are
 /// being rejected.
 const RESERVED_FILES: u64 = 1_000;
-const DRAIN_MAX: Duration = Duration::from_secs(3_600);
+const DRAIN_MAX: Duration = Duration::from_hours(1);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The configuration of a WebSocket server. It doesn't implement `Debug`, because it may contain a token.

@@ -121,7 +121,7 @@ impl TestCluster {
     ) -> Result<Vec<u64>, Failure> {
         let mut nodes: Vec<u64> = self.nodes().collect();
         random.shuffle(&mut nodes);
-        let (one, others) = nodes.split_first().map(|(one, others)| (*one, others.to_vec())).unwrap_or_default();
+        let (one, others) = nodes.split_first().map_or_default(|(one, others)| (*one, others.to_vec()));
         let mut affected = vec![one];
 
         match nemesis {

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Timeout for enabling authentication on a new cluster.
-const ENABLE_TIMEOUT: Duration = Duration::from_secs(120);
+const ENABLE_TIMEOUT: Duration = Duration::from_mins(2);
 
 impl TestCluster {
     /// Starts a cluster of `nodes` nodes that require TLS and have authentication enabled, with its own certificate

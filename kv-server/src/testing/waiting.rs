@@ -5,7 +5,7 @@ use std::{fmt::Debug, panic::Location, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// Timeout for waiting on a test condition. It is generous enough that only a failing test reaches it.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 /// Interval between polls of a test condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Timeout for each test step. It is much longer than any step needs, even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const CONNECTIONS_MAX: usize = 20;
 const UNREAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The server's limit on concurrent connections to its HTTP port.

@@ -96,7 +96,7 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
                 }
                 let key = format!("{task}-{number}");
                 // The deadline is much longer than a put takes, so every put must eventually succeed through retries.
-                let put = client.put(&key, "v").durability(Durability::Async).deadline(Duration::from_secs(60));
+                let put = client.put(&key, "v").durability(Durability::Async).deadline(Duration::from_mins(1));
                 put.await.unwrap_or_else(|error| panic!("{key}: {error}"));
                 acknowledged.borrow_mut().push(key);
             }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Timeout for each test step. It is much longer than any step needs, even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const CONNECTIONS_MAX: usize = 8;
 const RST_STREAM: u8 = 3;
 const PING: u8 = 6;

@@ -1,5 +1,7 @@
 //! Tests clusters whose default durability is async, which acknowledge writes before they are on disk.
 
+use std::assert_matches;
+
 use kv_client::{Durability, ErrorKind, Previous};
 use kv_proto::v1::{self, kv_client::KvClient};
 use tonic::Code;
@@ -19,7 +21,7 @@ async fn a_write_that_can_not_be_async_is_sync_unless_it_asks_for_the_other() {
     assert_eq!(conflict.kind(), ErrorKind::Conflict);
     let revision = created.revision.unwrap();
     let replaced = client.put("a", "2").if_revision(revision).return_previous().await.unwrap();
-    assert!(matches!(replaced.previous, Previous::Entry(entry) if entry.value == "1"));
+    assert_matches!(replaced.previous, Previous::Entry(entry) if entry.value == "1");
     let deleted = client.delete("a").if_revision(replaced.revision.unwrap()).await.unwrap();
     assert!(deleted.revision.is_some());
     let refused = client.put("a", "1").if_absent().durability(Durability::Async).await.unwrap_err();
@@ -38,7 +40,7 @@ async fn a_single_call_without_a_session_behaves_alike() {
     let created = unary.put(v1::PutRequest { condition: if_absent, ..put() }).await.unwrap().into_inner();
     assert_eq!(created.durability(), v1::Durability::Sync);
     let previous = unary.delete(v1::DeleteRequest { return_previous: true, ..delete() }).await.unwrap().into_inner();
-    assert!(matches!(previous.previous.unwrap().state, Some(v1::previous::State::Entry(entry)) if entry.value == "1"));
+    assert_matches!(previous.previous.unwrap().state, Some(v1::previous::State::Entry(entry)) if entry.value == "1");
     let plain = unary.delete(delete()).await.unwrap().into_inner();
     assert_eq!((plain.durability(), plain.revision), (v1::Durability::Async, None));
 

@@ -14,7 +14,7 @@ use tonic::{
 };
 
 /// Timeout for each test step, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Prepends gRPC's 5-byte message prefix (compression flag and length) to `message`.
 fn framed(message: &[u8]) -> Bytes {

@@ -92,7 +92,7 @@ async fn a_new_node_gets_files_at_the_rate_and_the_cluster_splits_for_it() {
 async fn only_a_caller_that_asks_for_changes_gets_them() {
     let (cluster, client) = cluster(|_| {}).await;
     let before = until_layout(&client.admin(), |layout| layout.level == Level::NEWEST.0).await.map_version.0;
-    assert!(client.admin().split(kv_client::ShardId(2)).wait(Duration::from_secs(120)).await.unwrap().is_done());
+    assert!(client.admin().split(kv_client::ShardId(2)).wait(Duration::from_mins(2)).await.unwrap().is_done());
     let leader = until_layout(&client.admin(), |layout| layout.outlook.is_some()).await.shards[0].leader.unwrap();
     let mut node =
         ClusterClient::connect(format!("http://{}", cluster.addresses(leader.0).unwrap().client)).await.unwrap();
@@ -122,7 +122,7 @@ async fn sessions_of_single_calls_stay_apart_and_valid_over_a_split() {
     };
     let inherited = open().await;
     let first = put(inherited).await;
-    assert!(client.admin().split(kv_client::ShardId(1)).wait(Duration::from_secs(120)).await.unwrap().is_done());
+    assert!(client.admin().split(kv_client::ShardId(1)).wait(Duration::from_mins(2)).await.unwrap().is_done());
     assert_eq!(put(inherited).await, first, "a repeated write gets its outcome");
     for later in 1..=3 {
         assert_eq!(put(open().await).await, first + later, "the write of a new session runs");

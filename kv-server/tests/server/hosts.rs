@@ -1,5 +1,6 @@
 //! Tests hosts: server processes that run several cluster members.
 
+use std::assert_matches;
 use std::{fs, time::Duration};
 
 use kv_client::{
@@ -14,7 +15,7 @@ use kv_server::{
 
 use crate::support::{http_get_at, read_all, until_layout, write_all};
 
-const TIMEOUT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_mins(4);
 const HOST: NodeId = NodeId(3);
 
 /// Starts a three-node cluster with TLS, users and some keys, and kills node 3. Returns the cluster, a client, and a
@@ -85,7 +86,7 @@ async fn a_node_becomes_a_host_loses_a_member_and_is_removed_entirely() {
 
     cluster.join().await.unwrap();
     assert!(admin.remove([HOST]).wait(TIMEOUT).await.unwrap().is_done());
-    assert!(matches!(host.ended().await, Ending::Failed(failure) if failure.message.contains("removed")));
+    assert_matches!(host.ended().await, Ending::Failed(failure) if failure.message.contains("removed"));
     assert_eq!(admin.nodes().await.unwrap().len(), 3);
     read_all(&client, 0..30).await;
 }

@@ -23,7 +23,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 use crate::support::{read_all, scrape, start_cluster, write_all};
 
 /// Timeout for each test step, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Starts a cluster with four shards. The cluster raises its feature level one second after all nodes support a newer
 /// level.

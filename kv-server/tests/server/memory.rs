@@ -11,7 +11,7 @@ use tokio::{
 use crate::support::{scrape, start_cluster};
 
 /// Timeout for each test step, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const MIB: u64 = 1024 * 1024;
 
 /// Returns the sum of all samples in the Prometheus text `metrics` that start with `name`. For a per-shard metric, this

@@ -17,7 +17,7 @@ use tonic::Code;
 use crate::support::scrape;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Scrapes all nodes and returns, for each prefix in `samples`, the cluster-wide sum of the matching samples.
 async fn sums<const N: usize>(cluster: &TestCluster, samples: [&str; N]) -> [f64; N] {
@@ -179,7 +179,7 @@ async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart()
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), in_the_index).await.unwrap();
+    tokio::time::timeout(Duration::from_mins(2), in_the_index).await.unwrap();
 
     for restarts in [false, true] {
         if restarts {
@@ -199,7 +199,7 @@ async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart()
                 assert!(client.get("absent").await.unwrap().is_none());
             }
         };
-        tokio::time::timeout(Duration::from_secs(120), skipping).await.unwrap();
+        tokio::time::timeout(Duration::from_mins(2), skipping).await.unwrap();
 
         let [_, bytes, bytes_max] = sums(&cluster, samples).await;
         assert!((20.0..bytes_max).contains(&bytes), "{bytes} of {bytes_max}");

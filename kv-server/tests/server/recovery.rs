@@ -20,7 +20,7 @@ use crate::support::{copy, data_files, random_value, read_all, start_cluster, un
 
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Timeout for each test step, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) fn recover(directories: &[&Path], more: &[&str]) -> Output {
     Command::new(SERVER).arg("recover").args(directories).args(more).stdin(Stdio::null()).output().unwrap()
@@ -29,7 +29,7 @@ pub(crate) fn recover(directories: &[&Path], more: &[&str]) -> Output {
 /// Asserts that a command exited with `code`, and that its stdout and stderr contain every string in `all`.
 #[track_caller]
 pub(crate) fn assert_output(ran: &Output, code: i32, all: &[&str]) {
-    let output = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
+    let output = String::from_utf8_lossy_owned([&ran.stdout[..], &ran.stderr].concat());
     assert_eq!(ran.status.code(), Some(code), "{output}");
     all.iter().for_each(|part| assert!(output.contains(part), "`{part}` is not in: {output}"));
 }

@@ -86,7 +86,7 @@ async fn a_missing_delta_is_reported_and_the_later_one_survives_a_restart() {
     fs::create_dir_all(data.join("set-aside/recovery-1")).unwrap();
     for file in files(first.parent().unwrap()).iter().filter(|file| **file != later && !name(file).starts_with("conf"))
     {
-        File::open(file).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(86_400)).unwrap();
+        File::open(file).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_hours(24)).unwrap();
     }
     let report = recover(&[&data], FROM_CHECKPOINTS);
     assert_output(

@@ -1,6 +1,7 @@
 //! Tests health checks, gRPC reflection, shard map watches, leadership transfers, and starting a node with another
 //! cluster's data.
 
+use std::assert_matches;
 use std::{collections::BTreeMap, time::Duration};
 
 use kv_core::types::NodeId;
@@ -20,7 +21,7 @@ use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus,
 use crate::support::start_cluster;
 
 /// Timeout for each test step, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 async fn channel(address: impl std::fmt::Display) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
@@ -197,7 +198,7 @@ async fn every_service_of_the_client_port_accepts_gzip() {
     // Health checks need no certificate, so their size limit must also apply after decompression.
     let mut health = HealthClient::new(channel).send_compressed(CompressionEncoding::Gzip);
     let oversized = health.check(HealthCheckRequest { service: "x".repeat(100_000) }).await.unwrap_err();
-    assert!(matches!(oversized.code(), Code::ResourceExhausted | Code::OutOfRange), "{oversized}");
+    assert_matches!(oversized.code(), Code::ResourceExhausted | Code::OutOfRange, "{oversized}");
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ async fn until_gauge(cluster: &TestCluster, node: u64, expected: f64) {
 /// no such finding.
 async fn slow_node_finding(admin: &Admin) -> String {
     let findings = until(async || admin.checkup().await).await.findings;
-    findings.into_iter().find(|finding| finding.id == "slow-node").map(|finding| finding.what).unwrap_or_default()
+    findings.into_iter().find(|finding| finding.id == "slow-node").map_or_default(|finding| finding.what)
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use crate::support::start_cluster;
 
 /// Deadline for each call, far longer than any call should take.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 async fn status(cluster: &TestCluster, node: u64) -> Option<v1::StatusResponse> {
     let address = cluster.addresses(node).unwrap().client;

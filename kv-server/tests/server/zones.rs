@@ -20,7 +20,7 @@ use tonic::Request;
 use crate::support::until_layout;
 
 /// Timeout for each test step, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 fn small(config: &mut Config) {
     config.shards = 4;

@@ -85,7 +85,7 @@ pub(super) fn command_to_wire(command: &TopicCommand) -> v1::TopicCommand {
         TopicAction::Close => Action::Close(true),
     };
 
-    let group = command.action.group().cloned().map(Bytes::from).unwrap_or_default();
+    let group = command.action.group().cloned().map_or_default(Bytes::from);
     v1::TopicCommand { partition: partition_to_wire(&command.partition, command.topic_id), group, action: Some(action) }
 }
 

@@ -7,7 +7,7 @@ use std::{env, error::Error, net::SocketAddr, time::Duration};
 use kv_client::Client;
 
 /// Deadline for each call. It is generous, because the machine may be busy.
-const DEADLINE: Duration = Duration::from_secs(60);
+const DEADLINE: Duration = Duration::from_mins(1);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {

@@ -25,7 +25,7 @@ pub(super) const CHECKS: &[Check] =
 const CERTIFICATE_DAYS_MIN: f64 = 14.0;
 /// Maximum age of the last backup before a warning is reported. This allows for a daily backup that takes two hours, as
 /// the monitoring alert rules do.
-const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3_600);
+const BACKUP_AGE_MAX: Duration = Duration::from_hours(26);
 /// Maximum time by which the last backup may be dated in the future before a warning is reported. Another node may have
 /// recorded the date, so small differences between clocks are tolerated.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(10);

@@ -49,7 +49,7 @@ impl Layout {
                 standing: member_state(map, node.node),
                 replicas: map.shards.iter().filter(|row| row.replica_on(node.node).is_some()).count(),
                 leads: groups.values().filter(|group| group.leader == Some(node.node)).count(),
-                asked_at: responses.get(&node.node).map(|responses| responses.address.clone()).unwrap_or_default(),
+                asked_at: responses.get(&node.node).map_or_default(|responses| responses.address.clone()),
                 report,
                 is_address_taken: matches!(result, Some(Err(NotConnected::AddressTaken))),
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
@@ -159,7 +159,7 @@ fn shard(row: &ShardRow, map: &ShardMap, group: Option<&RaftGroupStatus<'_>>) ->
     let plan = map.members.plans.get(&row.shard);
     let split = map.members.splits.get(&row.shard);
     let is_cut = split.is_none_or(|split| row.arc.is_none_or(|arc| !arc.contains(split.cut)));
-    let copying = split.filter(|_| !is_cut).map_or(Vec::new(), |split| {
+    let copying = split.filter(|_| !is_cut).map_or_default(|split| {
         let nodes = split.replicas.iter().map(|place| place.node);
         nodes.filter(|node| !split.ready.contains(node)).collect()
     });

@@ -264,10 +264,10 @@ impl Client {
     /// # let client = kv_client::testing::MemoryKv::new().client();
     /// use std::time::Duration;
     ///
-    /// client.put("session/7", "ada").ttl(Duration::from_secs(60)).await?;
-    /// client.renew("session/7", Duration::from_secs(3600)).await?;
+    /// client.put("session/7", "ada").ttl(Duration::from_mins(1)).await?;
+    /// client.renew("session/7", Duration::from_hours(1)).await?;
     /// let entry = client.ttl("session/7").await?.expect("it is there");
-    /// assert!(entry.ttl > Some(Duration::from_secs(60)));
+    /// assert!(entry.ttl > Some(Duration::from_mins(1)));
     /// # Ok(()) }
     /// ```
     ///
@@ -375,7 +375,7 @@ impl Client {
     /// caches. All values are 0 if the client has no near-cache.
     #[must_use]
     pub fn near_cache_statistics(&self) -> NearCacheStatistics {
-        self.backend.near_caches().map(NearCaches::statistics).unwrap_or_default()
+        self.backend.near_caches().map_or_default(NearCaches::statistics)
     }
 
     /// Returns a warning if the client has discovered its cluster and none of the nodes is in the client's

@@ -222,7 +222,7 @@ impl Client {
     /// # let client = kv_client::testing::MemoryKv::new().client();
     /// use std::time::Duration;
     ///
-    /// let guard = client.lock("{report}.lock").wait(Duration::from_secs(60)).await?;
+    /// let guard = client.lock("{report}.lock").wait(Duration::from_mins(1)).await?;
     /// client.put("{report}.text", "all is well").fence(&guard).await?;
     /// guard.release().await?;
     /// # Ok(()) }

@@ -115,7 +115,7 @@ mod tests {
         testing::MemoryKv,
     };
 
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     #[test]
     fn the_reserve_grows_with_the_slowest_write_up_to_half_of_the_time() {

@@ -237,7 +237,7 @@ mod tests {
             }
             "0"
         });
-        let mut update = update.deadline(Duration::from_secs(60)).into_future();
+        let mut update = update.deadline(Duration::from_mins(1)).into_future();
 
         for round in 1..=3 {
             assert!((&mut update).now_or_never().is_none(), "the update backs off");

@@ -156,7 +156,7 @@ impl Group {
         let entry = self.topic.read(&partition.reasons(&name_of(self.name())?), None).await?;
         let found =
             entry.map(DeadLetterReasons::decode).transpose().map_err(|_| self.topic.refusal_error(Refusal::Damaged))?;
-        Ok(found.filter(|(id, _)| *id == topic_id).map(|(_, reasons)| reasons).unwrap_or_default())
+        Ok(found.filter(|(id, _)| *id == topic_id).map_or_default(|(_, reasons)| reasons))
     }
 }
 

@@ -49,7 +49,7 @@ impl Failure {
     pub(super) fn new(doing: &str, error: &(dyn StdError + 'static), timeout: Duration) -> Self {
         let chain = || std::iter::successors(Some(error), |error| (*error).source());
         let mut text = error.to_string();
-        let deepest = chain().last().map(ToString::to_string).unwrap_or_default();
+        let deepest = chain().last().map_or_default(ToString::to_string);
         if !text.contains(&deepest) {
             text = format!("{text}: {deepest}");
         }

@@ -40,7 +40,7 @@ pub(super) const RUNNING: &str = "running";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two markers of one lock term. A renewal that comes sooner only checks that the lock is held.
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(5);
-pub(super) const STALE_AFTER: Duration = Duration::from_secs(60);
+pub(super) const STALE_AFTER: Duration = Duration::from_mins(1);
 /// How long the holder relies on the backup store's lock after the start of its last successful renewal. This is well
 /// short of the time after which other processes consider the lock stale.
 const VALID_FOR: Duration = Duration::from_secs(45);

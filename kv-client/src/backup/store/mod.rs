@@ -69,7 +69,7 @@ use super::{
 /// The default for [`StoreOptions::jobs`].
 pub const JOBS_DEFAULT: NonZeroUsize = NonZeroUsize::new(4).expect("it is not 0");
 /// Maximum store timeout. Longer timeouts are clamped to this value, so that deadlines can't overflow.
-const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+const TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
 
 /// Options for opening a backup store.
 #[derive(Clone)]
@@ -93,7 +93,7 @@ impl Default for StoreOptions {
     fn default() -> Self {
         Self {
             settings: BTreeMap::new(),
-            timeout: Duration::from_secs(120),
+            timeout: Duration::from_mins(2),
             identities: String::new(),
             jobs: JOBS_DEFAULT,
             tracker: Tracker::default(),

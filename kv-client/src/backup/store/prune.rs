@@ -40,7 +40,7 @@ use crate::{
 const PIN: &str = "pin-";
 /// How long a restore protects (pins) its backup from pruning, measured by the store's clock. The protection remains
 /// after the restoring process exits, because an interrupted restore can be resumed later.
-const PIN_TIME: Duration = Duration::from_secs(48 * 3_600);
+const PIN_TIME: Duration = Duration::from_hours(48);
 pub(super) const CONCURRENT_DELETES_MAX: usize = 16;
 /// Maximum number of attempts to prune a backup store. A prune starts over whenever the store's lock lapses and has to
 /// be reacquired.

@@ -202,6 +202,8 @@ impl FromStr for WindowEnd {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn time(clock: &str) -> SystemTime {
@@ -222,9 +224,9 @@ mod tests {
 
     #[test]
     fn an_age_needs_a_unit_and_an_id_takes_precedence() {
-        assert!(matches!("5m".parse(), Ok(WindowEnd::Time(_))));
-        assert!(matches!("999999w".parse(), Ok(WindowEnd::Time(span)) if *span.start() == UNIX_EPOCH));
-        assert!(matches!("100d".parse(), Ok(WindowEnd::Backup(At::Id(_)))));
+        assert_matches!("5m".parse(), Ok(WindowEnd::Time(_)));
+        assert_matches!("999999w".parse(), Ok(WindowEnd::Time(span)) if *span.start() == UNIX_EPOCH);
+        assert_matches!("100d".parse(), Ok(WindowEnd::Backup(At::Id(_))));
         assert!("90".parse::<WindowEnd>().is_err());
     }
 

@@ -69,6 +69,8 @@ fn read(path: &Path) -> Result<Vec<u8>, Exit> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -77,8 +79,8 @@ mod tests {
         std::fs::write(&path, b"\xff\n\0").unwrap();
         assert_eq!(value(None, Some(&path)).unwrap(), b"\xff\n\0");
         std::fs::write(&path, vec![0; VALUE_BYTES_MAX + 1]).unwrap();
-        assert!(matches!(value(None, Some(&path)), Err(Exit::Usage(_))));
-        assert!(matches!(value(None, Some(Path::new("/no/such/file"))), Err(Exit::Usage(_))));
+        assert_matches!(value(None, Some(&path)), Err(Exit::Usage(_)));
+        assert_matches!(value(None, Some(Path::new("/no/such/file"))), Err(Exit::Usage(_)));
         assert_eq!(value(Some(OsStr::new("a b")), None).unwrap(), b"a b");
     }
 }

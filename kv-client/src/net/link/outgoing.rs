@@ -59,6 +59,7 @@ impl Stream for Outgoing {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::{
         sync::atomic::{AtomicBool, Ordering},
         task::Wake,
@@ -80,7 +81,7 @@ mod tests {
         let shared = Arc::new(Shared::new(String::new(), RuntimeFlavor::CurrentThread));
         shared.begin(1);
         let mut outgoing = Outgoing::new(v1::Hello::default(), 1, Arc::clone(&shared));
-        assert!(matches!(outgoing.next().await.unwrap().message, Some(Message::Hello(_))));
+        assert_matches!(outgoing.next().await.unwrap().message, Some(Message::Hello(_)));
         shared.opened(StreamOrdinal::allocate(), 100);
         (shared, outgoing)
     }
@@ -101,7 +102,7 @@ mod tests {
         let (reply, caller) = oneshot::channel();
         let durability = if is_urgent { v1::Durability::Async } else { v1::Durability::Sync }.into();
         let operation = v1::op::Operation::Put(v1::PutRequest { durability, ..Default::default() });
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         let pending = PendingOp::new(Default::default(), ShardId(shard), Epoch(1), operation, deadline);
         let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
         (shared.push(pending, timeout, Reply::Channel(reply)).unwrap(), caller)
@@ -218,7 +219,7 @@ mod tests {
         shared.withdraw(second);
         shared.withdraw(put(&shared, 3, false).0);
         assert!(!woken.0.load(Ordering::SeqCst), "the alarm is set already");
-        assert!(matches!(shared.next(1, until, &context), Next::Wait), "there was nothing to send");
+        assert_matches!(shared.next(1, until, &context), Next::Wait, "there was nothing to send");
         let _fourth = ask(&shared, 4);
         assert!(woken.0.load(Ordering::SeqCst));
         assert_eq!(shards(&ops(outgoing.next().await)), [4]);

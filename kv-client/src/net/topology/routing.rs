@@ -128,7 +128,7 @@ impl Routing {
 
     /// Returns the ids of all nodes in the shard map.
     pub(crate) fn members(&self) -> BTreeSet<NodeId> {
-        self.router().map().map(|map| map.nodes.iter().map(|node| node.node).collect()).unwrap_or_default()
+        self.router().map().map_or_default(|map| map.nodes.iter().map(|node| node.node).collect())
     }
 
     /// Removes the recorded addresses of all nodes that are not in `members`.

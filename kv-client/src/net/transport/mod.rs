@@ -253,7 +253,7 @@ pub async fn open_tcp(endpoint: &Endpoint) -> Result<TcpStream, NotConnected> {
 }
 
 fn address_of(endpoint: &Endpoint) -> String {
-    endpoint.uri().authority().map(ToString::to_string).unwrap_or_default()
+    endpoint.uri().authority().map_or_default(ToString::to_string)
 }
 
 /// Extracts the TLS error from a stream's IO error. Returns `None` if the error came from the socket itself.

@@ -144,7 +144,7 @@ impl<'a> Told<'a> {
                 _ => kind.to_owned(),
             };
         };
-        let value = self.value.map(|value| format!("  {}", shown(value))).unwrap_or_default();
+        let value = self.value.map_or_default(|value| format!("  {}", shown(value)));
         format!("{kind:7}  {}  revision {revision}{value}", shown(key))
     }
 }

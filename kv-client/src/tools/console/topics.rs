@@ -107,7 +107,7 @@ pub struct Subscribe {
 /// Formats a topic message as a human-readable line.
 #[must_use]
 pub fn message_line(message: &Message) -> String {
-    let key = message.key.as_ref().map(|key| format!("key {}  ", shown(key))).unwrap_or_default();
+    let key = message.key.as_ref().map_or_default(|key| format!("key {}  ", shown(key)));
     let reason = message.reason.as_ref().map(|reason| format!("reason \"{}\"  ", shown(reason.as_bytes())));
     let reason = reason.unwrap_or_default();
     format!("partition {}  offset {}  {reason}{key}{}", message.partition, message.offset, shown(&message.value))

@@ -135,7 +135,7 @@ fn escape(characters: &mut Chars, bytes: &mut Vec<u8>) -> Result<(), String> {
         }
 
         other => {
-            let other = shown(other.map(String::from).unwrap_or_default().as_bytes());
+            let other = shown(other.map_or_default(String::from).as_bytes());
             return Err(format!("\\{other} is not a valid escape; write a backslash as \\\\, or use single quotes"));
         }
     }

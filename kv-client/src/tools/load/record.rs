@@ -95,7 +95,7 @@ mod tests {
             record.add(Kind::Put, Duration::from_millis(1), result);
         }
         record.add(Kind::Get, Duration::ZERO, Ok(false));
-        record.add(Kind::Get, Duration::from_secs(600), Ok(true));
+        record.add(Kind::Get, Duration::from_mins(10), Ok(true));
         let errors: Vec<_> = record.errors.iter().map(|(name, count)| (name.as_str(), *count)).collect();
         assert_eq!(errors, [("Overloaded, not applied", 1), ("Timeout, outcome unknown", 2)]);
         assert_eq!((record.puts.latency.len(), record.gets.latency.len(), record.gets.found), (0, 2, 1));

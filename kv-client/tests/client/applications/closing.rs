@@ -1,6 +1,7 @@
 //! Tests `Client::close`. The in-memory store responds without yielding, so a background release runs only if `close`
 //! waits for it.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::{ErrorKind, testing::MemoryKv, topics::TopicOptions};
@@ -55,7 +56,7 @@ async fn close_reports_a_release_that_fails() {
     cluster.kill(1).unwrap();
     drop(guard);
     let error = client.close().await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error}");
+    assert_matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout, "{error}");
 }
 
 #[test]

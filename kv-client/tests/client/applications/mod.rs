@@ -15,7 +15,7 @@ use kv_client::{Call, Client, ClientBuilder};
 use kv_core::router::WINDOW_MAX;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn builder_with_long_deadline(url: &str) -> ClientBuilder {
     Client::builder().url(url).unwrap().deadline(TIMEOUT)

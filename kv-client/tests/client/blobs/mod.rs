@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 /// One hour, which is longer than both a blob upload's lease and the grace period before unused blob data is garbage
 /// collected.
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Returns `size` bytes of test data. Different seeds give different data, and the fixed-size pieces in which a blob is
 /// stored also differ from each other.

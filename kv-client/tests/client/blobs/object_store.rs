@@ -1,5 +1,7 @@
 //! Runs the `object_store` crate's conformance tests against a bucket.
 
+use std::assert_matches;
+
 use object_store::{ObjectStore, ObjectStoreExt, integration, path::Path};
 
 use super::{PIECE_BYTES, assert_only, content, start};
@@ -32,7 +34,7 @@ theirs!(
 #[tokio::test]
 async fn get_nonexistent_object() {
     let read = integration::get_nonexistent_object(&start().1, None).await;
-    assert!(matches!(read, Err(object_store::Error::NotFound { .. })));
+    assert_matches!(read, Err(object_store::Error::NotFound { .. }));
 }
 
 #[tokio::test]

@@ -37,7 +37,7 @@ use nix::{
     unistd::Pid,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A test cluster to run `kv` commands against. By default, it has one node and three shards.
 struct Cluster {

@@ -1,5 +1,6 @@
 //! Failure tests against the in-memory store, using its fault injection and its control over time and watch history.
 
+use std::assert_matches;
 use std::{
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
@@ -130,14 +131,14 @@ async fn a_watch_that_falls_behind_the_history_lists_all_keys_again() {
     }
     let mut next = async || watching.next().await.unwrap().unwrap();
     assert_eq!(next().await, Event::HistoryLost);
-    assert!(matches!(next().await, Event::Exists(entry) if entry.key == "large"));
+    assert_matches!(next().await, Event::Exists(entry) if entry.key == "large");
     assert_eq!(next().await, Event::Synced);
     assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None, "the leader has gone during the gap");
 
     client.put("brief", "v").ttl(HOUR).await.unwrap();
-    assert!(matches!(next().await, Event::Put(_)));
+    assert_matches!(next().await, Event::Put(_));
     let (expired, ()) = tokio::join!(next(), async { kv.advance(HOUR) });
-    assert!(matches!(expired, Event::Expired { .. }), "{expired:?}");
+    assert_matches!(expired, Event::Expired { .. });
     client.delete("large").await.unwrap();
     kv.forget_history();
     assert_eq!([next().await, next().await], [Event::HistoryLost, Event::Synced]);

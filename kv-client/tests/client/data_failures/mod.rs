@@ -8,7 +8,7 @@ mod nodes;
 
 use std::time::Duration;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Awaits `future` with a generous timeout that only a failing test should hit.
 async fn with_timeout<T>(future: impl IntoFuture<Output = T>) -> T {

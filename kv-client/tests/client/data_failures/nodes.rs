@@ -1,5 +1,7 @@
 //! Failure tests against fake nodes that run an older version or whose watch streams break.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use kv_client::{ClusterId, ErrorKind, Event, Outcome, Revision, Transaction};
 use kv_core::{range::KeyRange, watch::WatchToken};
@@ -72,7 +74,7 @@ async fn a_watch_resumes_after_its_last_response_until_it_is_denied() {
     let mut watching = cluster.client().await.watch(..).deadline(HOUR).await.unwrap();
     for revision in 1..=6 {
         let event = with_timeout(watching.next()).await.unwrap().unwrap();
-        assert!(matches!(&event, Event::Put(entry) if entry.revision.0 == revision), "{event:?}");
+        assert_matches!(&event, Event::Put(entry) if entry.revision.0 == revision);
         assert_eq!(watching.token().as_bytes(), token(id, revision));
     }
     assert_eq!(with_timeout(watching.next()).await.unwrap().unwrap_err().kind(), ErrorKind::Denied);
@@ -95,7 +97,7 @@ async fn a_watch_leaves_a_silent_node_and_reports_a_long_failure_without_ending(
     let error = with_timeout(watching.next()).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("failed for 30 seconds"), "{error}");
     cluster.store.lock().watches.push_back(vec![started(id, 0), puts(id, 1, 1)]);
-    assert!(matches!(with_timeout(watching.next()).await, Some(Ok(Event::Put(_)))));
+    assert_matches!(with_timeout(watching.next()).await, Some(Ok(Event::Put(_))));
 }
 
 #[tokio::test]

@@ -1,11 +1,12 @@
 //! Tests the blocking client on threads that have no async runtime.
 
+use std::assert_matches;
 use std::{sync::mpsc, thread, time::Duration};
 
 use kv_client::{ErrorKind, Event, Keys, Transaction, blocking::Client, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn threads_share_a_client_of_a_real_cluster() -> kv_client::Result<()> {
@@ -37,7 +38,7 @@ fn threads_share_a_client_of_a_real_cluster() -> kv_client::Result<()> {
     client.update("fenced", |_| "2")?;
     client.delete("fenced")?;
     drop(client);
-    assert!(matches!((changes.next(), changes.next()), (Some(Event::Put(_)), Some(Event::Delete { .. }))));
+    assert_matches!((changes.next(), changes.next()), (Some(Event::Put(_)), Some(Event::Delete { .. })));
     Ok(())
 }
 

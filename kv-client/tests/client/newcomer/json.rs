@@ -1,5 +1,6 @@
 //! Tests storing and reading values as JSON.
 
+use std::assert_matches;
 use std::{collections::BTreeMap, time::Duration};
 
 use kv_client::{ErrorKind, Outcome, Revision, Transaction, json::Event, testing::MemoryKv, topics::TopicOptions};
@@ -18,7 +19,7 @@ fn cart(items: u32) -> Cart {
 #[tokio::test(start_paused = true)]
 async fn each_operation_takes_and_gives_the_type() -> kv_client::Result<()> {
     let client = MemoryKv::new().client();
-    let hour = Duration::from_secs(3_600);
+    let hour = Duration::from_hours(1);
     let carts = client.json::<Cart>();
     let written = carts.put("c/1", &cart(1)).if_absent().await?;
     let plain = client.get("c/1").await?.unwrap();
@@ -26,12 +27,12 @@ async fn each_operation_takes_and_gives_the_type() -> kv_client::Result<()> {
     assert_eq!((plain.text()?, plain.json()?), (r#"{"items":1,"seen":7}"#, cart(1)));
     assert_eq!((typed.value, Some(typed.revision), carts.get("c/0").await?), (cart(1), written.revision, None));
     let mut watching = carts.watch_prefix("c/").initial().await?;
-    assert!(matches!(watching.next().await.unwrap()?, Event::Exists(entry) if entry.value == cart(1)));
+    assert_matches!(watching.next().await.unwrap()?, Event::Exists(entry) if entry.value == cart(1));
     assert_eq!(watching.next().await.unwrap()?, Event::Synced);
 
     assert_eq!(carts.update("c/1", |old| cart(old.unwrap_or_default().items + 1)).ttl(hour).await?.value, cart(2));
     assert_eq!(client.ttl("c/1").await?.unwrap().ttl, Some(hour));
-    assert!(matches!(watching.next().await.unwrap()?, Event::Put(entry) if entry.value == cart(2)));
+    assert_matches!(watching.next().await.unwrap()?, Event::Put(entry) if entry.value == cart(2));
     client.transact(Transaction::new().put_json("c/2", &cart(3))?).await?;
     client
         .transaction(async |txn| txn.put_json("c/3", &cart(txn.get_json::<Cart>("c/2").await?.unwrap().items + 1)))
@@ -73,7 +74,7 @@ async fn an_error_names_the_key_and_nothing_is_written() -> kv_client::Result<()
 
     assert_eq!(client.get("bad").await?.map(|entry| entry.revision), written.revision);
     assert_eq!(entries.next().await.unwrap()?.key, "good");
-    assert!(matches!(watching.next().await.unwrap()?, Event::Put(entry) if entry.key == "good"));
+    assert_matches!(watching.next().await.unwrap()?, Event::Put(entry) if entry.key == "good");
 
     client.json().update("nan", |_| f64::NAN).await.unwrap_err();
     assert_eq!(client.get("nan").await?, None);
@@ -110,7 +111,7 @@ async fn get_many_returns_one_result_for_each_key_in_order() -> kv_client::Resul
     carts.put("good", &cart(1)).await?;
     client.put("bad", "[").await?;
 
-    let results = carts.get_many(["bad", "absent", "good"]).deadline(Duration::from_secs(60)).await;
+    let results = carts.get_many(["bad", "absent", "good"]).deadline(Duration::from_mins(1)).await;
     let [bad, absent, good] = results.try_into().unwrap();
     assert_eq!(bad.unwrap_err().key(), Some(&b"bad"[..]));
     assert_eq!(absent?, None);
@@ -121,7 +122,7 @@ async fn get_many_returns_one_result_for_each_key_in_order() -> kv_client::Resul
 #[tokio::test(start_paused = true)]
 async fn try_update_writes_nothing_after_an_error() -> Result<(), super::Failed> {
     let client = MemoryKv::new().client();
-    let hour = Duration::from_secs(3_600);
+    let hour = Duration::from_hours(1);
     let carts = client.json::<Cart>();
     let take_one = |old: Option<Cart>| old.unwrap().items.checked_sub(1).map(cart).ok_or(super::Failed::from("empty"));
     carts.put("cart", &cart(1)).await?;

@@ -7,6 +7,7 @@ mod blocking;
 mod json;
 mod watched_map;
 
+use std::assert_matches;
 use std::{fs, ops::Bound, path::Path, process::Command};
 
 use kv_client::{Bytes, Client, ErrorKind, Event, Keys, Transaction, testing::MemoryKv};
@@ -68,7 +69,7 @@ async fn generic_callers_and_inferred_values_still_compile() {
             .unwrap();
         watching.next().await.unwrap().unwrap()
     }
-    assert!(matches!(write(&MemoryKv::new().client(), .., "v").await, Event::Put(entry) if entry.value == "v"));
+    assert_matches!(write(&MemoryKv::new().client(), .., "v").await, Event::Put(entry) if entry.value == "v");
 }
 
 #[tokio::test]
@@ -117,7 +118,7 @@ async fn a_call_is_spawned_and_a_text_watches_one_key() {
         tokio::spawn(client.put(key, "1").into_future()).await.unwrap().unwrap();
     }
     for watching in watches {
-        assert!(matches!(watching.unwrap().next().await, Some(Ok(Event::Put(entry))) if entry.key == "a"));
+        assert_matches!(watching.unwrap().next().await, Some(Ok(Event::Put(entry))) if entry.key == "a");
     }
     assert_eq!(client.scan(Keys::range("a".."b")).await.unwrap().len(), 2);
 }

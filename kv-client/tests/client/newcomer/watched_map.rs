@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_client::{Bytes, ErrorKind, WatchedMap, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 fn keys(map: &WatchedMap) -> Vec<Bytes> {
     map.snapshot().keys().cloned().collect()

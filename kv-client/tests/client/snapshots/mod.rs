@@ -10,8 +10,8 @@ use kv_client::{
 };
 use kv_server::testing::TestCluster;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-const HOUR: Duration = Duration::from_secs(3_600);
+const TIMEOUT: Duration = Duration::from_mins(1);
+const HOUR: Duration = Duration::from_hours(1);
 
 #[track_caller]
 fn assert_fails<T>(result: kv_client::Result<T>, kind: ErrorKind, cause: &str) {

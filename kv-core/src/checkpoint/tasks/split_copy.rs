@@ -193,7 +193,7 @@ impl SplitCopyTask {
             CopyGoal::First(split_child) => base.footer.header.arc == Some(split_child.arc()),
         });
         let size = base.map(|base| base.size);
-        let read = files.last().map(|newest| (newest.index, newest.digest)).unwrap_or_default();
+        let read = files.last().map_or_default(|newest| (newest.index, newest.digest));
 
         // The advance copy is usable only while the parent still has the file that it was copied from, and thus the
         // deltas that follow that file.
@@ -214,8 +214,7 @@ impl SplitCopyTask {
         }
 
         let reader = MergedReader::open(cx.files.as_mut(), &source, &names)?;
-        let header =
-            reader.readers().last().map(|newest| newest.trailer().footer.footer.header.clone()).unwrap_or_default();
+        let header = reader.readers().last().map_or_default(|newest| newest.trailer().footer.footer.header.clone());
         let split_child = match &self.goal {
             CopyGoal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
             // The job was queued for so long that the parent may have discarded the child's records.

@@ -280,7 +280,7 @@ impl BootstrapRecord {
         let members = (0..count).map(|_| decode_member(&mut reader)).collect::<Result<Vec<_>, _>>()?;
         reader.finish()?;
 
-        let ascending = members.windows(2).all(|pair| pair[0].node < pair[1].node);
+        let ascending = members.array_windows().all(|[a, b]| a.node < b.node);
         let weighted = members.iter().all(|member| (1..=WEIGHT_MAX).contains(&member.weight));
         let settings = BootstrapSettings {
             members: members.iter().map(|member| (member.node, member.peer_address.clone())).collect(),

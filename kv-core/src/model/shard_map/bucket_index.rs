@@ -73,7 +73,7 @@ mod tests {
         for count in [1, 12, 4_096, 100_000] {
             let arcs = crate::model::ring::arcs(count).iter().map(|arc| arc.first.0).collect();
             for directory in [BucketIndex::new(arcs), BucketIndex::new((0..=u64::from(count)).collect())] {
-                assert!(directory.starts.windows(2).all(|pair| pair[1] - pair[0] <= 2), "{count} shards");
+                assert!(directory.starts.array_windows().all(|[a, b]| b - a <= 2), "{count} shards");
             }
         }
     }

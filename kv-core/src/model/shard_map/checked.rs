@@ -50,7 +50,7 @@ impl CheckedMap {
     /// once.
     pub fn new(map: ShardMap) -> Result<Self, MapError> {
         check_nodes(&map.nodes)?;
-        if !map.shards.windows(2).all(|pair| pair[0].shard < pair[1].shard) {
+        if !map.shards.array_windows().all(|[a, b]| a.shard < b.shard) {
             return Err(MapError("shards are not ascending by id"));
         }
         if map.shards.first().is_none_or(|row| row.shard != META_SHARD) {
@@ -66,7 +66,7 @@ impl CheckedMap {
             replicas.extend(row.replicas.iter().map(|place| place.replica));
         }
         replicas.sort();
-        if replicas.windows(2).any(|pair| pair[0] == pair[1]) {
+        if replicas.array_windows().any(|[a, b]| a == b) {
             return Err(MapError("a replica id is used twice"));
         }
 
@@ -206,7 +206,7 @@ impl MapIndex {
 }
 
 fn check_nodes(nodes: &[NodeDescription]) -> Result<(), MapError> {
-    if nodes.is_empty() || nodes[0].node == NodeId(0) || !nodes.windows(2).all(|pair| pair[0].node < pair[1].node) {
+    if nodes.is_empty() || nodes[0].node == NodeId(0) || !nodes.array_windows().all(|[a, b]| a.node < b.node) {
         return Err(MapError("nodes are missing, or not ascending by id from 1"));
     }
     let texts = nodes.iter().flat_map(|node| [&node.peer_address, &node.client_address, &node.zone]);
@@ -242,7 +242,7 @@ fn check_arcs(rows: &[ShardRow]) -> Result<(), MapError> {
     arcs.sort_unstable();
     let whole = arcs.first().is_some_and(|arc| arc.first == Position(0))
         && arcs.last().is_some_and(|arc| arc.last == Position(u64::MAX))
-        && arcs.windows(2).all(|pair| pair[0].last.0.checked_add(1) == Some(pair[1].first.0));
+        && arcs.array_windows().all(|[a, b]| a.last.0.checked_add(1) == Some(b.first.0));
     if whole { Ok(()) } else { Err(MapError("the arcs don't cover the ring exactly once")) }
 }
 

@@ -244,7 +244,7 @@ impl Transaction {
     /// key among the increments, writes, preconditions and reads, in that order.
     #[must_use]
     pub fn position(&self) -> Position {
-        self.keys().next().map(|key| ring::position(key.as_bytes())).unwrap_or_default()
+        self.keys().next().map_or_default(|key| ring::position(key.as_bytes()))
     }
 
     /// Returns the total size in bytes of the transaction's keys and of the values that it writes, including the

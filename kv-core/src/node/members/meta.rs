@@ -92,5 +92,5 @@ pub(crate) fn handle_report(
 /// Returns each node's recent downtime as recorded in the local meta shard replica, or an empty map if there is no such
 /// replica.
 pub(super) fn downtimes(replicas: &Replicas) -> BTreeMap<NodeId, DowntimeHistory> {
-    replicas.state(META_SHARD).map(|state| state.downtimes().clone()).unwrap_or_default()
+    replicas.state(META_SHARD).map_or_default(|state| state.downtimes().clone())
 }

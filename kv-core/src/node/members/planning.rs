@@ -201,10 +201,7 @@ impl PlannerDriver {
             shards_max: shards_max(view),
             gathers_leaders: settings.of_cluster().gathers_leaders(),
             leader_zone: settings.of_cluster().get(Setting::LeaderZone),
-            operator_chosen_leaders: replicas
-                .state(META_SHARD)
-                .map(|meta| meta.chosen_leaders().clone())
-                .unwrap_or_default(),
+            operator_chosen_leaders: replicas.state(META_SHARD).map_or_default(|meta| meta.chosen_leaders().clone()),
         }
     }
 

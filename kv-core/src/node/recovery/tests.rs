@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::membership::{
     bootstrap::tests::record,
@@ -87,7 +89,7 @@ fn an_older_copy_does_not_count_for_the_majority() {
     assert_eq!(other.starts.meet(NodeId(1), &later, false), Ok(true));
     let recovery = Recovery::plan(&record, None, &[one, other]).at(NO_CLOCK);
     assert_eq!(recovery.copies, [NodeId(1)]);
-    assert!(matches!(kept(&recovery).left, Left::UpTo { voters_left: 1, .. }), "{:?}", kept(&recovery));
+    assert_matches!(kept(&recovery).left, Left::UpTo { voters_left: 1, .. }, "{:?}", kept(&recovery));
 }
 
 #[test]

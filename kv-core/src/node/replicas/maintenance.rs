@@ -144,7 +144,7 @@ pub(in crate::node) fn measure_shares(log_bytes: usize, replicas: &Replicas, nod
     if log_bytes > settings.kept_node_bytes_max / 2 || pressure.needs_checkpoints() {
         growth_bytes = replicas.iter().map(Replica::log_growth_bytes).sum();
         let largest = |size: fn(&Replica) -> usize| {
-            replicas.iter().max_by_key(|replica| size(replica)).map(Replica::shard).unwrap_or_default()
+            replicas.iter().max_by_key(|replica| size(replica)).map_or_default(Replica::shard)
         };
         pressure.record_largest(largest(Replica::log_bytes), largest(Replica::table_bytes));
     }

@@ -202,7 +202,7 @@ impl CutScheduler {
         let only = self.exclusive_range.take();
         let is_affected = |caller: &Caller| caller.since <= named_at && is_served(caller, only.as_ref());
         let affected: Vec<_> = self.waiting.iter().filter(|caller| is_affected(caller)).collect();
-        let is_one_range = affected.windows(2).all(|pair| pair[0].range == pair[1].range);
+        let is_one_range = affected.array_windows().all(|[a, b]| a.range == b.range);
 
         let is_over_capacity =
             |caller: &Caller| refusal == CutRefusal::NoCapacity && is_one_range && is_affected(caller);

@@ -158,8 +158,7 @@ impl SplitCopies {
         cx: &mut Context<'_>,
     ) {
         let StateHeader { index, term, configurations, .. } = footer.header;
-        let configuration =
-            configurations.into_iter().last().map(|(_, configuration)| configuration).unwrap_or_default();
+        let configuration = configurations.into_iter().last().map_or_default(|(_, configuration)| configuration);
         let place = configuration.places().find(|place| place.node == cx.node);
         let Some(replica) = place.map(|place| place.replica) else { return };
 

@@ -1,6 +1,8 @@
 //! Tests that when the clock goes backwards, ages measured with it are discarded and requests get neither more nor less
 //! time. Also tests a request whose deadline has already passed.
 
+use std::assert_matches;
+
 use super::*;
 use crate::points::{self, Point};
 
@@ -36,7 +38,7 @@ fn a_clock_reset_to_zero_does_not_hide_the_age_of_uncommitted_writes() {
     cluster.hooks.isolated = Some(leader);
     let early = cluster.ask(leader, shard, put(write("a", "1"), Durability::Async));
     cluster.settle();
-    assert!(matches!(cluster.hooks.replies.get(&early), Some(Ok(Answer::Accepted { .. }))));
+    assert_matches!(cluster.hooks.replies.get(&early), Some(Ok(Answer::Accepted { .. })));
     cluster.run_ticks(4);
     cluster.now = Time(0);
     let late = cluster.ask(leader, shard, put(write("a", "2"), Durability::Async));

@@ -1,6 +1,8 @@
 //! Tests the limits on each event loop turn: its commands are batched into entries of bounded size, and it applies a
 //! bounded number of entries and reads a bounded amount of data for responses.
 
+use std::assert_matches;
+
 use super::*;
 use crate::points::{self, Point};
 
@@ -15,7 +17,7 @@ fn the_commands_of_a_turn_are_cut_into_entries_of_at_most_a_mebibyte() {
         .map(|value| cluster.ask(leader, shard, put(write("a", value), Durability::Sync)));
     cluster.settle();
     for id in asked {
-        assert!(matches!(cluster.hooks.replies[&id], Ok(Answer::Written { .. })));
+        assert_matches!(cluster.hooks.replies[&id], Ok(Answer::Written { .. }));
     }
     assert_eq!(cluster.nodes[&leader].shard_status(shard).unwrap().last_index.0, before.0 + 2);
     assert_eq!(points::take().of(Point::CommandsCut), 1);

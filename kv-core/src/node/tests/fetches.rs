@@ -1,6 +1,8 @@
 //! Tests lookups that miss the cache: which work waits for the disk fetch, which work continues in the meantime, and
 //! the limits involved.
 
+use std::assert_matches;
+
 use super::*;
 use crate::turn::io::TURN_WAITS_MAX;
 
@@ -55,7 +57,7 @@ fn a_bounded_get_needs_a_new_confirmation_after_a_long_fetch() {
     end_fetches(&mut cluster, node, false);
     assert!(!cluster.hooks.replies.contains_key(&asked));
     cluster.run_ticks(1);
-    assert!(matches!(cluster.hooks.replies[&asked], Ok(Answer::Got { age_micros: Some(..=10_000), .. })));
+    assert_matches!(cluster.hooks.replies[&asked], Ok(Answer::Got { age_micros: Some(..=10_000), .. }));
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn transfers_back_off_if_the_preferred_leader_does_not_take_over() {
     let pause = settings.hand_over_pause_ticks;
     assert_eq!(attempts.len(), 3, "{attempts:?}");
     assert!((first..first + 5).contains(&attempts[0]), "{attempts:?}");
-    assert!(attempts.windows(2).all(|pair| (pause..pause + 5).contains(&(pair[1] - pair[0]))), "{attempts:?}");
+    assert!(attempts.array_windows().all(|[a, b]| (pause..pause + 5).contains(&(b - a))), "{attempts:?}");
 
     // The transfers had no effect, and the same leader still accepts writes.
     assert_eq!(cluster.leader(shard), other);

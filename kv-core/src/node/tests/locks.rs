@@ -4,6 +4,8 @@
 //! The transactions are real. A lock stays in place because the test delays the two-phase commit steps that would
 //! release it.
 
+use std::assert_matches;
+
 use super::*;
 use crate::model::{
     command::{Lifetime, Mutation, Transacted, Transaction, two_phase::Step},
@@ -170,10 +172,10 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
     fixture.assert_waits(asked);
 
     fixture.unlock();
-    assert!(matches!(fixture.reply(asked), Ok(Answer::Written { .. })), "{:?}", fixture.reply(asked));
+    assert_matches!(fixture.reply(asked), Ok(Answer::Written { .. }), "{:?}", fixture.reply(asked));
     assert_eq!(fixture.read(fixture.locked.clone()).as_deref(), Some("async"));
     let later = fixture.ask(fixture.leader, put(write(&fixture.locked, "later"), Durability::Async));
-    assert!(matches!(fixture.reply(later), Ok(Answer::Accepted { .. })), "the state has caught up");
+    assert_matches!(fixture.reply(later), Ok(Answer::Accepted { .. }), "the state has caught up");
 }
 
 #[test]
@@ -303,15 +305,9 @@ fn a_stale_get_of_a_locked_key_claims_neither_an_age_nor_the_revision_of_the_com
         .map(|name| fixture.ask(fixture.follower, get(&name, Consistency::Stale)));
     let free = fixture.reply(free);
     let locked = fixture.reply(locked);
-    assert!(
-        matches!(free, Ok(Answer::Got { revision, age_micros: Some(_), .. }) if *revision == committed),
-        "{free:?}"
-    );
+    assert_matches!(free, Ok(Answer::Got { revision, age_micros: Some(_), .. }) if *revision == committed);
     assert_eq!(value_of(locked).as_deref(), Some("old"));
-    assert!(
-        matches!(locked, Ok(Answer::Got { revision, age_micros: None, .. }) if *revision < committed),
-        "{locked:?}"
-    );
+    assert_matches!(locked, Ok(Answer::Got { revision, age_micros: None, .. }) if *revision < committed);
 }
 
 #[test]
@@ -342,5 +338,5 @@ fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_confirmation() {
     fixture.cluster.run_ticks(4);
     let answer = fixture.reply(bounded);
     assert_eq!(value_of(answer).as_deref(), Some("newest"));
-    assert!(matches!(answer, Ok(Answer::Got { age_micros: Some(age), .. }) if *age <= BOUND_MICROS), "{answer:?}");
+    assert_matches!(answer, Ok(Answer::Got { age_micros: Some(age), .. }) if *age <= BOUND_MICROS);
 }

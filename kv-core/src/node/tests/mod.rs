@@ -1,5 +1,7 @@
 //! Tests of a cluster's normal operation, with a perfect network and disk. The simulator covers behaviour under faults.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 
 use super::*;
@@ -162,7 +164,7 @@ fn another_user_neither_reads_nor_changes_a_session() {
             assert_eq!(send(other, number, durability).unwrap_err().kind(), ErrorKind::SessionExpired);
         }
     }
-    assert!(matches!(send(UserId(7), 1, Durability::Sync), Ok(Answer::Written { revision: Revision(1), .. })));
+    assert_matches!(send(UserId(7), 1, Durability::Sync), Ok(Answer::Written { revision: Revision(1), .. }));
 }
 
 #[test]
@@ -176,7 +178,7 @@ fn a_write_sent_twice_in_a_session_runs_once() {
     let first = cluster.answer(leader, shard, put(once.clone(), Durability::Sync));
     let second = cluster.answer(leader, shard, put(once, Durability::Sync));
     for answer in [first, second] {
-        assert!(matches!(answer, Ok(Answer::Written { revision: Revision(1), .. })), "{answer:?}");
+        assert_matches!(answer, Ok(Answer::Written { revision: Revision(1), .. }));
     }
     let expired = SessionStamp { session: SessionId(9), ..stamp };
     let write = Write { session: Some(expired), ..write("a", "2") };

@@ -1,6 +1,8 @@
 //! Tests bounded-staleness reads on a follower: whose responses to its ReadIndex requests (probes) it accepts, and
 //! whose probes the leader answers.
 
+use std::assert_matches;
+
 use super::*;
 
 const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: 1_000_000 };
@@ -107,7 +109,7 @@ fn a_rejected_probe_is_resent_at_the_next_tick_and_not_before() {
     assert_eq!(outputs.iter().filter(|output| asks(output)).count(), 1);
     place.cluster.perform(follower, outputs);
     place.cluster.settle();
-    assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
+    assert_matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. })));
 }
 
 #[test]
@@ -136,7 +138,7 @@ fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_confirm
     place.cluster.run_ticks(2);
     for read in [second, at_leader] {
         let reply = &place.cluster.hooks.replies[&read];
-        assert!(matches!(reply, Ok(Answer::Got { age_micros: Some(0), .. })), "{reply:?}");
+        assert_matches!(reply, Ok(Answer::Got { age_micros: Some(0), .. }));
     }
 }
 
@@ -175,7 +177,7 @@ fn a_read_does_not_wait_for_an_index_that_only_an_earlier_leader_knew() {
     place.cluster.ask(place.leader, place.shard, Operation::TransferLeader { to: other });
     place.cluster.run_ticks(20);
     assert_eq!(place.cluster.leader(place.shard), other);
-    assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
+    assert_matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. })));
 }
 
 #[test]
@@ -214,7 +216,7 @@ fn a_flood_of_probes_displaces_no_client_and_gets_one_response() {
         place.cluster.perform(node, outputs);
     }
     assert_eq!(responses, [(from, 20)]);
-    assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
+    assert_matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. })));
 }
 
 /// Checks that a lagging replica responds to a new leader that it only knows from the shard map, because its own Raft

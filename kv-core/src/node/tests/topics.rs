@@ -1,5 +1,7 @@
 //! Tests the shard leader's role in topics: long polls for messages, lookups that miss the cache, and expiry.
 
+use std::assert_matches;
+
 use super::*;
 use crate::model::{
     command::{Transacted, Transaction},
@@ -56,10 +58,7 @@ impl Fixture {
     fn run(&mut self, action: TopicAction) {
         let request = self.send(action);
         let answer = &self.cluster.hooks.replies[&request];
-        assert!(
-            matches!(answer, Ok(Answer::Transacted(done)) if matches!(**done, Transacted::Committed { .. })),
-            "{answer:?}"
-        );
+        assert_matches!(answer, Ok(Answer::Transacted(done)) if matches!(**done, Transacted::Committed { .. }));
     }
 
     fn wait(&mut self, awaited: Awaited) -> RequestId {

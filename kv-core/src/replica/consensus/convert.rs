@@ -121,7 +121,7 @@ pub(super) fn message_from_raft(message: eraftpb::Message, checkpoint: Option<&B
         Box::new(SnapshotMark {
             index: LogIndex(metadata.index),
             term: Term(metadata.term),
-            configuration: checkpoint.map(|checkpoint| checkpoint.configuration.clone()).unwrap_or_default(),
+            configuration: checkpoint.map_or_default(|checkpoint| checkpoint.configuration.clone()),
         })
     });
     Some(RaftMessage {

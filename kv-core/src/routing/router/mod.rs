@@ -129,7 +129,7 @@ impl Router {
     /// Returns the shard map's version, or 0 if the router doesn't have a map yet.
     #[must_use]
     pub fn map_version(&self) -> MapVersion {
-        self.map().map(|map| map.version).unwrap_or_default()
+        self.map().map_or_default(|map| map.version)
     }
 
     /// Returns whether the shard map is missing or known to be stale, in which case the caller should fetch one from

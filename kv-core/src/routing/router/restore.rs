@@ -100,6 +100,8 @@ pub(super) fn fingerprint(map: &ShardMap) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     use crate::{
@@ -176,9 +178,9 @@ mod tests {
             let router = &mut router(&map(9, 3, 4));
             let mut attempt =
                 Attempt::new(OperationKind::SessionWrite, Destination::Position(Position(0)), Time(5_000_000));
-            assert!(matches!(attempt.next(router, LastResult::Nothing, Time(0), 0), Decision::Send { .. }));
+            assert_matches!(attempt.next(router, LastResult::Nothing, Time(0), 0), Decision::Send { .. });
             let _wait = attempt.next(router, failure, Time(1), 0);
-            assert!(matches!(attempt.next(router, LastResult::Nothing, Time(1_000_000), 0), Decision::Send { .. }));
+            assert_matches!(attempt.next(router, LastResult::Nothing, Time(1_000_000), 0), Decision::Send { .. });
             attempt.session_dropped()
         };
         assert_eq!(after(LastResult::NodeDown), Decision::Renew);

@@ -69,7 +69,7 @@ impl ClusterState {
         let last_node = self.last_node.max(last_node.unwrap_or_default());
         self.last_node = NodeId((last_node.0 / RECOVERY_NODE_ID_BUMP + 1) * RECOVERY_NODE_ID_BUMP);
         self.last_replica = ReplicaId(self.last_replica.max(replicas.unwrap_or_default()).0 + RECOVERY_BUMP);
-        let last_shard = map.shards.last().map(|row| row.shard).unwrap_or_default().max(self.last_shard);
+        let last_shard = map.shards.last().map_or_default(|row| row.shard).max(self.last_shard);
         // A shard's id is the prefix of its session ids, so it can't be bumped as far as the other counters.
         self.last_shard = ShardId(last_shard.0 + map.members.level.shards_max() as u64);
         changes.push(self.counters());

@@ -1,6 +1,8 @@
 //! Tests of the write fence that a restore puts in a shard's log. A lagging leader can still propose writes after the
 //! fence.
 
+use std::assert_matches;
+
 use super::*;
 use crate::model::{
     backup::{BackupNotes, NotesUpdate, Restore},
@@ -56,10 +58,10 @@ fn only_the_restore_can_write_while_it_is_running() {
         writes_of_clients().into_iter().for_each(|write| assert_eq!(apply(write), CommandOutcome::Closed));
     }
     assert_eq!(apply(restored(2)), CommandOutcome::RestoreOver);
-    assert!(matches!(apply(restored(1)), CommandOutcome::Transacted(_)));
+    assert_matches!(apply(restored(1)), CommandOutcome::Transacted(_));
     apply(note(Restore::ENDED));
     let [write, ..] = writes_of_clients();
-    assert!(matches!(apply(write), CommandOutcome::Written { .. }));
+    assert_matches!(apply(write), CommandOutcome::Written { .. });
     assert_eq!(apply(restored(1)), CommandOutcome::RestoreOver, "a batch that comes late");
     assert_eq!(replica.get(&key(0)).unwrap().value, value("client"));
     replica.reload();

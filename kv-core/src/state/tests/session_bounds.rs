@@ -1,5 +1,7 @@
 //! Tests of which writes a session rejects, and of the eviction order when sessions exceed their limits.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{
     model::command::Previous,
@@ -40,7 +42,7 @@ fn a_write_below_the_floor_is_finished_and_one_past_1024_open_is_refused() {
     assert_eq!(full, [CommandOutcome::SessionFull]);
     assert_eq!(replica.get(&key(0)).unwrap().revision, Revision(open));
     let raised = Write { session: stamp(1, open + 1, 3), ..put(0, b"y") };
-    assert!(matches!(replica.apply(Term(1), &[Command::Write(raised)])[0], CommandOutcome::Written { .. }));
+    assert_matches!(replica.apply(Term(1), &[Command::Write(raised)])[0], CommandOutcome::Written { .. });
     let session = replica.state.session(SessionId(1)).unwrap();
     assert_eq!((session.open(), session.floor()), (SESSION_OPEN_MAX - 1, Sequence(3)));
     assert!(!session.has_applied(Sequence(2)));

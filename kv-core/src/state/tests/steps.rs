@@ -1,5 +1,7 @@
 //! Tests of cross-shard transactions at limits that the simulator doesn't reach, and of their on-disk encoding.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{
     model::{
@@ -66,7 +68,7 @@ fn lock_bytes_are_limited_and_freed_on_release() {
     let granted: Vec<_> = granted.collect();
     assert_eq!(granted.len(), LOCK_BYTES_MAX / VALUE_BYTES_MAX - 1);
     run(&mut replica, Step::Finish(vec![(granted[0], Resolution::Commit)]));
-    assert!(matches!(run(&mut replica, prepare(100)), StepAnswer::Granted(_)));
+    assert_matches!(run(&mut replica, prepare(100)), StepAnswer::Granted(_));
 
     let part = Transaction { reads: vec![name(1)], ..Transaction::default() };
     let reading = Step::Prepare(Prepare {
@@ -107,7 +109,7 @@ fn readers_join_a_lock_from_before_the_upgrade_and_a_write_waits_for_all() {
         assert_eq!(replica.apply_only(Term(1), &put), [CommandOutcome::Locked]);
         run(&mut replica, Step::Finish(vec![(lock, Resolution::Abort)]));
     }
-    assert!(matches!(replica.apply_only(Term(1), &put)[..], [CommandOutcome::Transacted(_)]));
+    assert_matches!(replica.apply_only(Term(1), &put)[..], [CommandOutcome::Transacted(_)]);
 }
 
 #[test]

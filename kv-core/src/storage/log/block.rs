@@ -324,6 +324,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const STAMP: SectorStamp = SectorStamp { epoch: SegmentNumber(7), number: 3 };
@@ -356,7 +358,7 @@ mod tests {
             assert_eq!(read_block(&block, 0, other, Level::NEWEST), BlockRead::Torn);
             let mut moved = block.clone();
             restamp(&mut moved, other);
-            assert!(matches!(read_block(&moved, 0, other, Level::NEWEST), BlockRead::Corrupt(_)));
+            assert_matches!(read_block(&moved, 0, other, Level::NEWEST), BlockRead::Corrupt(_));
         }
     }
 
@@ -364,7 +366,7 @@ mod tests {
     fn an_unknown_version_is_distinguished_from_corruption() {
         let mut block = block(b"content");
         block[STAMP_BYTES + 4] = 9;
-        assert!(matches!(read_block(&block, 0, STAMP, Level::NEWEST), BlockRead::Corrupt(_)));
+        assert_matches!(read_block(&block, 0, STAMP, Level::NEWEST), BlockRead::Corrupt(_));
         let mut hasher = STAMP.seed();
         hasher.update(&block[STAMP_BYTES..PAYLOAD_START - 4]);
         block[PAYLOAD_START - 4..PAYLOAD_START].copy_from_slice(&hasher.finalize().to_le_bytes());

@@ -308,9 +308,7 @@ impl Row {
         // A truncation point implies a durable checkpoint at or above it, so a snapshot install below it is complete.
         self.install.take_if(|install| install.index < new.index);
 
-        while self.runs.front().is_some_and(|run| run.last <= new.index) {
-            self.runs.pop_front();
-        }
+        while self.runs.pop_front_if(|run| run.last <= new.index).is_some() {}
         self.boundary = new.clone();
         self.assert_runs();
         Ok(())

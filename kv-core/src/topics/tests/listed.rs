@@ -1,5 +1,7 @@
 //! Tests of topic behaviour at level 5, where a message stays listed while it waits for a retry.
 
+use std::assert_matches;
+
 use super::{
     timers::{HOUR, offsets, seconds},
     *,
@@ -61,7 +63,7 @@ impl Shard {
         assert_eq!(self.stored(), []);
         for key in self.entries.keys() {
             let (_, kind) = Partition::of_key(key.as_bytes()).unwrap();
-            assert!(matches!(kind, KeyKind::Head | KeyKind::Extra | KeyKind::Group | KeyKind::Clock), "{key:?}");
+            assert_matches!(kind, KeyKind::Head | KeyKind::Extra | KeyKind::Group | KeyKind::Clock, "{key:?}");
         }
     }
 }

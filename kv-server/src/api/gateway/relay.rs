@@ -118,7 +118,7 @@ impl RemoteOperation {
         map: &CheckedMap,
         forwarder: &Forwarder,
     ) -> Result<v1::result::Result, Error> {
-        let address = map.node(node).map(|node| node.client_address.as_str()).unwrap_or_default();
+        let address = map.node(node).map_or_default(|node| node.client_address.as_str());
         if address.is_empty() {
             return Err(Error::not_applied(
                 ErrorKind::NoQuorum,

@@ -46,7 +46,7 @@ pub(super) async fn forward(
     epoch: Epoch,
 ) -> Result<v1::result::Result, Error> {
     let forwarded = async {
-        let metadata = Trace::current().map(|trace| trace.metadata()).unwrap_or_default();
+        let metadata = Trace::current().map_or_default(|trace| trace.metadata());
         let dial = TracedDial { dialer: Arc::clone(&shared.dialer), view: Arc::clone(&shared.view), metadata };
         Forwarder::with_dialer(Arc::new(dial))
             .call_for(

@@ -227,7 +227,7 @@ fn follows_removal(map: &ShardMap, plan: &v1::PlanReplicasRequest) -> bool {
 }
 
 fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::TopologyResponse {
-    let durability = shared.identity.cluster().map(|cluster| cluster.record.durability).unwrap_or_default();
+    let durability = shared.identity.cluster().map_or_default(|cluster| cluster.record.durability);
     v1::TopologyResponse {
         cluster: id_to_wire(shared.identity.cluster_id().0),
         node: shared.identity.node().0,

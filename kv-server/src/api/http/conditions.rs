@@ -111,6 +111,6 @@ pub(super) fn check_untagged(headers: &HeaderMap, needs_absence: bool) -> Result
 }
 
 fn revision(tag: &str) -> Option<u64> {
-    let digits = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')?;
+    let digits = tag.trim_prefix("W/").strip_circumfix('"', '"')?;
     digits.parse().ok().filter(|revision: &u64| revision.to_string() == digits)
 }

@@ -104,7 +104,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
 
     let request = v1::WatchRequest {
         range: Some(range),
-        after: after.map(|token| token.encode()).unwrap_or_default(),
+        after: after.map_or_default(|token| token.encode()),
         initial: query.switch("initial")? || is_lost,
         keys_only: query.switch("keys_only")?,
         ..Default::default()

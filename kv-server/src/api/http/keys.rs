@@ -34,7 +34,7 @@ use super::{
 use crate::api::gateway::mismatched_result;
 
 /// Maximum value of the `wait` query parameter. Longer waits are rejected.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const WAIT_MAX: Duration = Duration::from_mins(10);
 
 /// Handles a GET or HEAD request for a key.
 pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {

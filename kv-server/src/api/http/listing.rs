@@ -76,7 +76,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
         consistency: consistency.into(),
         age_ms_max,
         after: query.bytes("after").unwrap_or_default(),
-        snapshot: id.map(|id| id.to_string()).unwrap_or_default(),
+        snapshot: id.map_or_default(|id| id.to_string()),
     };
 
     let refused = |error| Problem::of_read(query.explain_oversized_bound(&["prefix", "from", "to", "after"], error));

@@ -44,6 +44,8 @@ pub(crate) fn without_tokens(error: Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -51,6 +53,6 @@ mod tests {
         let digits = "0123456789abcdef".repeat(4);
         let text = format!("kv_kv_{digits}, `KV_{}` kv_added_total kv_", &digits[..20]);
         assert_eq!(redact(text.as_bytes()), &b"kv_kv_<hidden>, `KV_<hidden>` kv_added_total kv_"[..]);
-        assert!(matches!(redact(digits.as_bytes()), Cow::Borrowed(_)));
+        assert_matches!(redact(digits.as_bytes()), Cow::Borrowed(_));
     }
 }

@@ -35,7 +35,7 @@ fn memory_of_machine(text: &str) -> Option<u64> {
 /// Returns the paths of the files that may contain a memory limit, for the process's cgroups and all their visible
 /// ancestors.
 fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
-    let groups = ProcessCGroups::from_buf_read(groups.as_bytes()).map(|groups| groups.0).unwrap_or_default();
+    let groups = ProcessCGroups::from_buf_read(groups.as_bytes()).map_or_default(|groups| groups.0);
     let mounts: Vec<_> = mounts.lines().filter_map(|line| MountInfo::from_line(line).ok()).collect();
     let mut files = Vec::new();
     for group in groups {

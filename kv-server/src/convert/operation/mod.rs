@@ -251,7 +251,7 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
             return Err(Error::invalid("this operation is not available as a single call; send it on a batch stream"));
         }
     };
-    Ok(key.map(|key| position(key)).unwrap_or_default())
+    Ok(key.map_or_default(|key| position(key)))
 }
 
 fn primary_key(request: &v1::TransactRequest) -> Option<&bytes::Bytes> {

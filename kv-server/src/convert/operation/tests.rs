@@ -1,5 +1,7 @@
 //! Tests for decoding individual requests and encoding their responses.
 
+use std::assert_matches;
+
 use kv_core::types::{Entry, LogIndex, ShardId, Term, Token};
 
 use super::*;
@@ -92,7 +94,7 @@ fn a_write_reports_its_durability() {
     let written = written.unwrap();
     assert_eq!(written.revision, Some(9));
     assert_eq!(written.durability(), v1::Durability::Sync);
-    assert!(matches!(written.previous.unwrap().state, Some(previous::State::Entry(entry)) if entry.revision == 8));
+    assert_matches!(written.previous.unwrap().state, Some(previous::State::Entry(entry)) if entry.revision == 8);
     let accepted = answer_to_write(Answer::Accepted { token }).unwrap();
     assert_eq!((accepted.revision, accepted.durability()), (None, v1::Durability::Async));
 }

@@ -1,5 +1,6 @@
 //! Fuzz targets for decoding messages from peers and clients.
 
+use std::assert_matches;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::LazyLock,
@@ -115,7 +116,7 @@ fn a_peers_frame() {
             .map(|message| match message {
                 FromPeer::Node(message) => {
                     let round_tripped = peers::read(message_to_wire(message.clone()));
-                    assert!(matches!(round_tripped, Ok(FromPeer::Node(round_tripped)) if round_tripped == message));
+                    assert_matches!(round_tripped, Ok(FromPeer::Node(round_tripped)) if round_tripped == message);
                     format!("{:?}", message.lane())
                 }
                 FromPeer::Bootstrap(_) => "founding".to_owned(),

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::{
     os::unix::fs::FileExt,
     time::{Duration, Instant},
@@ -69,7 +70,7 @@ impl Fixture {
         let at_least = LogIndex(1);
         let initial = Some(header(1));
         let events = self.run(CheckpointJob::Load { shard: SHARD, replica, at_least, install: None, initial });
-        assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
+        assert_matches!(events[..], [CheckpointEvent::Loaded { .. }], "{events:?}");
     }
 
     /// Writes a checkpoint at log index `index`, and marks it as confirmed by a quorum. The value of each key in `keys`
@@ -217,7 +218,7 @@ fn non_blocking_reads_find_exactly_what_was_fetched() {
     bench.write(replica, 2, 0..2_000);
     let store = &bench.store;
     let tree = bench.store.tree(replica).unwrap();
-    lock(&store.shared.stalls).record_read(Instant::now(), Duration::from_secs(86_400), 0);
+    lock(&store.shared.stalls).record_read(Instant::now(), Duration::from_hours(24), 0);
 
     for (reverse, from) in [(false, 500), (true, 1_000)] {
         let span = Span {

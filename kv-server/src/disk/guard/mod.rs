@@ -76,7 +76,7 @@ use crate::{
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the node's status keeps reporting a lost data file after the loss, even once it is repaired. This is over a
 /// day, so that if a nightly cleanup job is deleting the files, the report never disappears between its runs.
-const REPORTED_FOR: Duration = Duration::from_secs(25 * 3_600);
+const REPORTED_FOR: Duration = Duration::from_hours(25);
 /// Delay between retries for a thread that is waiting for a lost file to be restored.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

@@ -305,7 +305,7 @@ mod tests {
             let metrics = Metrics::new();
             let memory = PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed());
             let limits =
-                PortLimits { connections_max: 1, first_call_timeout: Duration::from_secs(60), idle_timeout: None };
+                PortLimits { connections_max: 1, first_call_timeout: Duration::from_mins(1), idle_timeout: None };
             let mut listener = PortListener::open(port, bound, limits, &memory, None, &metrics).unwrap();
             let (mut connection, _) = listener.accept_next().await;
 

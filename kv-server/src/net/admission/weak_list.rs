@@ -38,9 +38,7 @@ impl<T> WeakList<T> {
     /// values from the front, so that later calls don't scan them again.
     pub(crate) fn find(&self, predicate: impl Fn(&Arc<T>) -> bool) -> Option<Arc<T>> {
         let mut list = lock(&self.0);
-        while list.front().is_some_and(|value| value.strong_count() == 0) {
-            list.pop_front();
-        }
+        while list.pop_front_if(|value| value.strong_count() == 0).is_some() {}
         list.iter().filter_map(Weak::upgrade).find(predicate)
     }
 }

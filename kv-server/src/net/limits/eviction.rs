@@ -47,7 +47,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSING_MAX: usize = 128;
 
 /// On a port with an idle timeout, a connection is closed once it has read nothing of its response for this long.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The connection limit and timeouts of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -371,6 +371,8 @@ impl Poll {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{
         net::admission::{
@@ -401,10 +403,10 @@ mod tests {
 
         let Some(MailboxItem::Retry(poll)) = mailboxes[19].take() else { panic!("the last change was not deferred") };
         let mut deferred = std::pin::pin!(poll.until_reserved());
-        assert!(tokio::time::timeout(std::time::Duration::from_secs(60), &mut deferred).await.is_err());
+        assert!(tokio::time::timeout(std::time::Duration::from_mins(1), &mut deferred).await.is_err());
         drop(mailboxes[0].take());
         deferred.await.answer(Ok(Answer::Changes(Some(large_change()))));
-        assert!(matches!(mailboxes[19].take(), Some(MailboxItem::Answer(..))));
+        assert_matches!(mailboxes[19].take(), Some(MailboxItem::Answer(..)));
     }
 
     #[test]
@@ -419,7 +421,7 @@ mod tests {
             poll(mailbox).answer(Ok(Answer::Changes(Some(change(30_000)))));
         }
         assert!(!connection.is_aborted());
-        assert!(matches!(mailboxes[499].take(), Some(MailboxItem::Retry(_))));
+        assert_matches!(mailboxes[499].take(), Some(MailboxItem::Retry(_)));
     }
 
     #[test]

@@ -325,6 +325,8 @@ impl Drop for ResponseStream {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::net::admission::{PortMemory, UNREAD_BYTES_MAX};
     use crate::telemetry::metrics::UnreadCounters;
@@ -451,7 +453,7 @@ pub(crate) mod tests {
         drop(sender);
         assert_eq!(results(messages.try_next()), 1, "what was flushed still goes");
         let end = Pin::new(&mut messages).poll_next(&mut Context::from_waker(Waker::noop()));
-        assert!(matches!(end, Poll::Ready(None)));
+        assert_matches!(end, Poll::Ready(None));
 
         let (other, messages) = open();
         drop(messages);

@@ -25,7 +25,7 @@ use super::settings::{ClientCertificates, TlsConfig};
 
 /// The DNS name that identifies a certificate as belonging to a node.
 pub const NODE_NAME: &str = "kv-node";
-pub(super) const DAY: Duration = Duration::from_secs(24 * 3_600);
+pub(super) const DAY: Duration = Duration::from_hours(24);
 
 /// The credentials that the remote end of a connection presented during the TLS handshake.
 #[derive(Clone, Debug)]

@@ -152,7 +152,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
         );
         let is_refused = first.is_some() && answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::Invalid);
         was_unreachable |= answer.as_ref().is_err_and(|error| error.is(Cause::Unreachable));
-        let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
+        let users = answer.as_ref().map_or_default(|told| told.users.clone());
 
         match answer.and_then(|response| membership::parse_join_response(response, shared.identity.incarnation())) {
             // The admission makes the node a member, so the users and the cluster's incarnation must be persisted

@@ -57,6 +57,8 @@ impl BusyMeter {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -71,10 +73,7 @@ mod tests {
             let expected = if second <= 90 { 500 } else { 1_000 };
             used += Duration::from_millis(expected.into());
             let reported = meter.record(began + PERIOD * second, used);
-            assert!(
-                matches!(reported, Some(Input::CpuUsage { thousandths }) if thousandths == expected),
-                "{reported:?}"
-            );
+            assert_matches!(reported, Some(Input::CpuUsage { thousandths }) if thousandths == expected);
             assert_eq!(meter.share_of_minute() > 0.0, second >= 60);
         }
         assert_eq!(meter.share_of_minute(), 0.75);

@@ -83,6 +83,8 @@ fn is_scrub(job: &CheckpointJob) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use kv_core::types::{ReplicaId, ShardId};
 
     use super::*;
@@ -106,7 +108,7 @@ mod tests {
             assert_eq!((scrubs, jobs.len() - scrubs), (1, 999), "round {round}");
         }
         sender.send(scrub(7)).unwrap();
-        assert!(matches!(receiver.recv_timeout(Duration::ZERO), Ok(CheckpointJob::Scrub { shard: ShardId(7), .. })));
+        assert_matches!(receiver.recv_timeout(Duration::ZERO), Ok(CheckpointJob::Scrub { shard: ShardId(7), .. }));
         drop(receiver);
         assert!(sender.send(scrub(8)).is_err(), "whoever is gone is noticed");
     }

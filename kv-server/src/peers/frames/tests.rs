@@ -75,7 +75,7 @@ async fn an_idle_connection_stays_open() {
         tokio::select! {
             ended = sending.send(stream::pending()) => panic!("{ended:?}"),
             heard = receiving.next() => panic!("{heard:?}"),
-            () = sleep(Duration::from_secs(600)) => {}
+            () = sleep(Duration::from_mins(10)) => {}
         }
     }
 }
@@ -97,8 +97,8 @@ async fn a_stall_of_both_ends_does_not_trigger_the_keepalive_timeout() {
     let (sending, mut receiving) = pair(64, PingFrequency::Frequent).await;
     let stall = async {
         sleep(Duration::from_secs(1)).await;
-        tokio::time::advance(Duration::from_secs(60)).await;
-        sleep(Duration::from_secs(60)).await;
+        tokio::time::advance(Duration::from_mins(1)).await;
+        sleep(Duration::from_mins(1)).await;
     };
     tokio::select! {
         ended = sending.send(stream::pending()) => panic!("{ended:?}"),

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Delay before retrying to store the shard map when the disk is full.
-const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_mins(1);
 
 /// This node's view of the cluster: the latest shard map, peer addresses and shard leaders.
 pub(crate) struct ClusterView {

@@ -33,9 +33,9 @@ const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Average spacing between reads when all sockets must reread their access tickets from the cluster.
 const READ_SPACING: Duration = Duration::from_micros(200);
 /// How long a socket stays open when its access ticket may have changed but can't be read from the cluster.
-const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(60);
+const REVALIDATION_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum interval between two reads of a socket's access ticket from the cluster, even if the ticket never expires.
-const REREAD_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+const REREAD_INTERVAL_MAX: Duration = Duration::from_hours(1);
 /// Minimum interval between two reads of an access ticket that is about to expire. Nodes measure TTLs in coarse ticks,
 /// so back-to-back reads could keep returning the same remaining TTL of a few milliseconds.
 const REREAD_INTERVAL_MIN: Duration = Duration::from_millis(50);

@@ -21,7 +21,7 @@ use crate::sockets::{
     },
 };
 
-pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_mins(1);
 /// Bytes counted against the server's memory budget for each in-flight call, in addition to the size of its request.
 const CALL_BYTES: usize = 4 * 1024;
 

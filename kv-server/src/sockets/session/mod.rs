@@ -39,7 +39,7 @@ use super::{
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A socket is closed if the server reads no message from it for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long the server keeps accepting a socket's calls after sending it the `leave` notification.
 const LEAVE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a draining server waits for a blocked socket to accept its final responses.

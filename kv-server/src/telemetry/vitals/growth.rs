@@ -64,7 +64,7 @@ mod tests {
             let mut growth = Growth::default();
             let began = Instant::now();
             (0..minutes)
-                .for_each(|minute| growth.record(bytes(minute).into(), began + Duration::from_secs(60) * minute));
+                .for_each(|minute| growth.record(bytes(minute).into(), began + Duration::from_mins(1) * minute));
             growth.per_day().map(|(bytes, _)| bytes)
         };
         assert_eq!(

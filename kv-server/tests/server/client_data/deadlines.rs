@@ -6,7 +6,7 @@ use kv_client::{Client, ErrorKind, Event, Keys, Transaction, testing::MemoryKv};
 
 use super::{cluster, event};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Returns a key's value, and its remaining TTL in hours, rounded up.
 async fn value_and_ttl_hours(client: &Client, key: &str) -> (String, Option<u64>) {

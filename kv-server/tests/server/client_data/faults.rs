@@ -13,7 +13,7 @@ use crate::client_data::{TIMEOUT, cluster, event, keys, put, put_all, text, with
 #[ignore = "slow"]
 async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
     let (mut cluster, client) = cluster().await;
-    let guard = client.lock("{held}.lock").ttl(Duration::from_secs(600)).await.unwrap();
+    let guard = client.lock("{held}.lock").ttl(Duration::from_mins(10)).await.unwrap();
     let waiter = tokio::spawn(client.lock("{held}.lock").into_future());
     let mut watching = client.watch_prefix("count/").await.unwrap();
     let mut seen = BTreeMap::<String, i64>::new();

@@ -11,7 +11,7 @@ use crate::{
     support::copy,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 async fn while_stopped(cluster: &mut TestCluster, work: impl FnOnce(&Path)) {
     let nodes: Vec<_> = cluster.nodes().collect();

@@ -1,5 +1,6 @@
 //! Test scenarios that work with any client. Each scenario uses its own keys, so that they can all run concurrently.
 
+use std::assert_matches;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -13,7 +14,7 @@ use kv_client::{Client, ErrorKind, Event, Keys, Outcome, Revision, Transaction, 
 
 use crate::client_data::{TIMEOUT, event, keys, put, put_all, text, with_timeout};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 pub(crate) async fn all(client: &Client) {
     tokio::join!(
@@ -73,7 +74,7 @@ async fn expiry(client: &Client) {
     let mut watching = client.watch(Keys::key("ttl/short")).await.unwrap();
     client.put("ttl/short", "v").ttl(Duration::from_nanos(1)).await.unwrap();
     let written = put(&mut watching).await.revision;
-    assert!(matches!(event(&mut watching).await, Event::Expired { revision, .. } if revision > written));
+    assert_matches!(event(&mut watching).await, Event::Expired { revision, .. } if revision > written);
     assert_eq!(client.ttl("ttl/short").await.unwrap(), None);
 }
 
@@ -122,7 +123,7 @@ async fn interactive_transactions(client: &Client) {
             assert_eq!(txn.get("{inter}source").await?, None, "a second read gives the same");
         }
         txn.put("{inter}copy", "first");
-        txn.put("{inter}copy", source.map(|entry| entry.value).unwrap_or_default());
+        txn.put("{inter}copy", source.map_or_default(|entry| entry.value));
         txn.delete("{inter}source");
         assert_eq!(txn.get("{inter}source").await?, None);
         Ok(txn.get("{inter}copy").await?.unwrap().value)

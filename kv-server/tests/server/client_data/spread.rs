@@ -1,6 +1,8 @@
 //! Tests cross-shard transactions on a real cluster. They use twelve keys without a hash tag, which are spread over all
 //! three shards.
 
+use std::assert_matches;
+
 use kv_client::{ErrorKind, Transaction, VALUE_BYTES_MAX};
 use kv_proto::v1::{self, kv_client::KvClient, transact_response::Outcome};
 use tonic::Code;
@@ -42,10 +44,10 @@ async fn contending_transactions_all_commit_and_readers_see_no_partial_write() {
         assert_eq!(rival.await.unwrap().unwrap().revisions.len(), 12);
     }
     match bare.await.unwrap() {
-        Ok(response) => assert!(matches!(response.get_ref().outcome, Some(Outcome::Committed(_))), "{response:?}"),
+        Ok(response) => assert_matches!(response.get_ref().outcome, Some(Outcome::Committed(_)), "{response:?}"),
         // On a busy machine, the leader may change while the commit is in progress.
         Err(status) => {
-            assert!(matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DeadlineExceeded), "{status:?}")
+            assert_matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DeadlineExceeded, "{status:?}")
         }
     }
 }

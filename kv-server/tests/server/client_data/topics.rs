@@ -1,6 +1,7 @@
 //! Tests topics, and increments in transactions. Each scenario runs against both the in-memory store and a real
 //! cluster.
 
+use std::assert_matches;
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicU32, Ordering},
@@ -19,7 +20,7 @@ use kv_server::testing::until;
 use super::*;
 
 pub(super) const MOMENT: Duration = Duration::from_millis(1);
-pub(super) const HOUR: Duration = Duration::from_secs(3_600);
+pub(super) const HOUR: Duration = Duration::from_hours(1);
 
 pub(super) async fn create(client: &Client, name: &str, options: TopicOptions) -> Topic {
     client.topic(name).create(options).await.unwrap();
@@ -336,7 +337,7 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
     topic.publish_batch(["first", "second"]).await.unwrap();
     for value in ["first", "second"] {
         let claimed = topic.consume("g").visibility(HOUR).batch(2).max_bytes(1).claim(TIMEOUT).await.unwrap();
-        assert!(matches!(&claimed[..], [one] if one.value == value && one.attempts() == 1), "{claimed:?}");
+        assert_matches!(&claimed[..], [one] if one.value == value && one.attempts() == 1, "{claimed:?}");
     }
     forger.put("topics/odd/{odd/0}head", "mine").await.unwrap();
     assert_refused(topic.publish("m").await, ErrorKind::Invalid, "is corrupt");

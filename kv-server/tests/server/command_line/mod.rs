@@ -234,7 +234,7 @@ impl Running {
     }
 }
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 async fn connect(address: &str) -> kv_client::Client {
     kv_client::Client::builder().endpoints([address.to_owned()]).deadline(TIMEOUT).connect().await.unwrap()

@@ -1,6 +1,8 @@
 //! Tests the writes that a shard rejects because of their key's state: an increment that violates a bound, and a put
 //! that keeps the TTL of an absent key.
 
+use std::assert_matches;
+
 use kv_core::level::Level;
 use kv_proto::{
     status::from_details,
@@ -78,7 +80,7 @@ async fn a_violated_bound_is_reported_by_every_node_and_a_retry_after_a_refill_s
 
     let mut kv = node(&cluster, 1).await;
     let outcome = kv.execute(order(numbered(3))).await.unwrap().into_inner().outcome;
-    assert!(matches!(outcome, Some(Outcome::Committed(_))), "{outcome:?}");
+    assert_matches!(outcome, Some(Outcome::Committed(_)));
     assert_eq!(kv.increment(with_deadline(numbered(4))).await.unwrap().into_inner().value, 0);
 }
 

@@ -1,5 +1,7 @@
 //! Tests the `Scan` RPC.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use kv_proto::v1::{self, kv_client::KvClient};
 use kv_server::testing::until;
@@ -76,7 +78,7 @@ async fn a_shard_that_does_not_answer_fails_the_scan() {
     until(async || keys(scan(kv, stale.clone()).await) == all).await;
     cluster.kill(2).unwrap();
     let failure = scan(kv, v1::ScanRequest::default()).await.unwrap_err();
-    assert!(matches!(failure.code(), Code::Unavailable | Code::DeadlineExceeded), "{failure}");
+    assert_matches!(failure.code(), Code::Unavailable | Code::DeadlineExceeded, "{failure}");
     assert_eq!(keys(scan(kv, stale).await), all);
 }
 

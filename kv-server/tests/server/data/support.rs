@@ -17,7 +17,7 @@ use tonic::{Request, Streaming, transport::Channel};
 use crate::support::start_cluster;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Starts a cluster and waits until it reaches the newest feature level, so that it supports every operation. Returns
 /// the cluster and a connected client.

@@ -1,5 +1,6 @@
 //! Tests the `Topics` gRPC service, and topic commands sent through `Kv/Execute`.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -76,10 +77,10 @@ async fn a_topic_works_through_any_node() {
         assert!(ack(&ids, Some(Verdict::ExtendMs(3_600_000))).await.is_empty());
         assert!(ack(&ids[1..], Some(Verdict::RetryAfterMs(0))).await.is_empty());
         assert_eq!(ack(&ids, None).await, ids[1..]);
-        assert!(matches!(
+        assert_matches!(
             claim(one.clone(), 60_000).await.unwrap()[..],
             [v1::TopicDelivery { offset: 1, attempts: 2, .. }]
-        ));
+        );
         let state = one
             .describe_topic(with_deadline(v1::DescribeTopicRequest { topic: "t".into() }))
             .await

@@ -14,7 +14,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 pub(crate) const MIB: usize = 1024 * 1024;
 
 /// Configures a test node to serve data over HTTP, with few shards and an election timeout long enough to avoid

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Starts a three-node cluster with one shard, whose peer traffic all passes through `proxy`.
 async fn cluster_behind(proxy: &Arc<Proxy>) -> (TestCluster, Client) {

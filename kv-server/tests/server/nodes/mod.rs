@@ -16,7 +16,7 @@ use kv_server::{Config, testing::TestCluster};
 use tokio::time::timeout;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 async fn start(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
     let start = TestCluster::start_with(nodes, None, |config| {

@@ -148,7 +148,7 @@ fn scans_resume_after_their_last_key() {
         ] {
             let mut keys = Vec::new();
             loop {
-                let after = keys.last().map(|key| format!(r#","after":"{key}""#)).unwrap_or_default();
+                let after = keys.last().map_or_default(|key| format!(r#","after":"{key}""#));
                 let page = socket.call(&format!("scan {{{range}{after}}}")).await;
                 keys.extend(page["entries"].as_array().unwrap().iter().map(|entry| text(&entry["key"]).to_owned()));
                 if page["more"] == false || keys.len() > 7 {

@@ -100,7 +100,7 @@ async fn a_user_past_its_limit_is_throttled_and_others_are_not() {
 
 #[tokio::test]
 async fn a_user_past_its_limit_can_renew_what_it_holds_and_nothing_else() {
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const HOUR: Duration = Duration::from_hours(1);
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
     let token = admin(&cluster).add_user("app", Rights::default().write_all()).await.unwrap().token;
     let app = client(&cluster, token.reveal());

@@ -15,7 +15,7 @@ use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa
 
 use crate::tls::support::{Caller, TIMEOUT, admin, certified, client, generate_certificate, text_of};
 
-const DAY: Duration = Duration::from_secs(24 * 3_600);
+const DAY: Duration = Duration::from_hours(24);
 
 #[tokio::test]
 #[ignore = "slow"]

@@ -1,5 +1,6 @@
 //! Tests access to every gRPC method, on every port, for every kind of client.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use kv_client::admin::Rights;
@@ -212,10 +213,8 @@ async fn a_node_speaks_only_for_its_own_host() {
         let answers = PeerClient::new(caller.channel(ports.peer).await).exchange(hello_stream).await;
         answers.unwrap().into_inner().message().await.unwrap().unwrap().content.unwrap()
     };
-    assert!(matches!(handshake(&member).await, Content::Welcome(_)));
-    assert!(
-        matches!(handshake(&stranger).await, Content::Refusal(refusal) if refusal.message.contains("does not name the host"))
-    );
+    assert_matches!(handshake(&member).await, Content::Welcome(_));
+    assert_matches!(handshake(&stranger).await, Content::Refusal(refusal) if refusal.message.contains("does not name the host"));
 
     // The weight is 0, so a request that passes authorization is still rejected as invalid, and no node joins.
     let own = v1::JoinRequest { peer_address: "127.0.0.2:1".to_owned(), ..Default::default() };

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use tonic::{Status, codegen::http::Request, transport::Channel};
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Creates a client that presents both `token` and the administrator's certificate. The token takes precedence, so the
 /// client acts as the administrator only if `token` is empty.
@@ -161,7 +161,7 @@ impl Caller {
     pub(crate) async fn get(&self, address: SocketAddr, path: &str) -> String {
         let mut stream = self.stream(address, "http/1.1").await;
         let mut response = Vec::new();
-        let token = self.1.as_ref().map(|header| format!("authorization: {header}\r\n")).unwrap_or_default();
+        let token = self.1.as_ref().map_or_default(|header| format!("authorization: {header}\r\n"));
         if stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: kv\r\n{token}\r\n").as_bytes()).await.is_ok() {
             let _may_break = stream.read_to_end(&mut response).await;
         }

@@ -96,7 +96,7 @@ pub(super) fn shared_keys(results: &Results) -> String {
             if rates.is_empty() {
                 continue;
             }
-            let unshared_rates = load.unshared().map(|unshared| runs(unshared, PER_SECOND)).unwrap_or_default();
+            let unshared_rates = load.unshared().map_or_default(|unshared| runs(unshared, PER_SECOND));
             let writes = [runs(load, LONGEST_PUT), runs(load, LONGEST_TRANSACTION)].concat();
             text += &line(&[
                 std::mem::take(&mut label),

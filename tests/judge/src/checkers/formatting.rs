@@ -42,7 +42,7 @@ pub fn answer(operation: &Operation) -> String {
                 Some(seen) => format!("{} (revision {})", seen.value, seen.revision),
                 None => "absent".into(),
             };
-            let at = at.map(|at| format!(", shard at revision {at}")).unwrap_or_default();
+            let at = at.map_or_default(|at| format!(", shard at revision {at}"));
             let age = match age_micros {
                 0 => String::new(),
                 &u64::MAX => ", of unknown age".into(),
@@ -66,7 +66,7 @@ pub fn answer(operation: &Operation) -> String {
         Some(Answer::Durability(Durability::Unknown)) => "too old to tell".into(),
         Some(Answer::Failed { kind, outcome, current }) => {
             let outcome = if *outcome == Outcome::NotApplied { "no effect" } else { "outcome unknown" };
-            let current = current.map(|current| format!(", the key is at revision {current}")).unwrap_or_default();
+            let current = current.map_or_default(|current| format!(", the key is at revision {current}"));
             format!("{}: {outcome}{current}", kind.name())
         }
     }

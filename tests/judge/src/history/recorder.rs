@@ -186,7 +186,7 @@ mod tests {
         assert_eq!((run.about.workload.as_str(), run.about.seed), ("register", 3));
         let operations = run.history.operations();
         assert_eq!(operations.len(), 401);
-        assert!(operations.windows(2).all(|pair| pair[0].invoked < pair[1].invoked));
+        assert!(operations.array_windows().all(|[a, b]| a.invoked < b.invoked));
         assert_eq!(operations.iter().filter(|operation| operation.completed.is_none()).count(), 1);
         assert_eq!(run.final_reads_from().map(|event| event + 1), operations.last().map(|last| last.invoked.event));
         assert_eq!(operations.iter().filter(|operation| operation.stamps.len() == 1).count(), 300);

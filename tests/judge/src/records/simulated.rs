@@ -35,7 +35,7 @@ impl Campaign {
                 "failed" => {
                     let count: usize = number.parse().ok()?;
                     for _ in 0..count {
-                        let seed = words.next()?.strip_prefix('(')?.strip_suffix(')')?;
+                        let seed = words.next()?.strip_circumfix('(', ')')?;
                         campaign.failed.push(seed.parse().ok()?);
                     }
                 }

@@ -37,7 +37,7 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
                 let nodes = nodes.join(" ");
                 let until = event
                     .until_micros
-                    .map_or(String::new(), |until| format!(" for {}", span(until - event.from_micros.min(until))));
+                    .map_or_default(|until| format!(" for {}", span(until - event.from_micros.min(until))));
                 let tooltip = format!("{name} {nodes} at {}{until} {detail}", span(event.from_micros));
                 lanes.entry(name).or_default().push((
                     event.from_micros,

@@ -66,7 +66,7 @@ impl Slices {
         let mut latencies: Vec<_> = spans.into_iter().flatten().collect();
         latencies.sort_unstable();
         answered.sort_unstable();
-        let longest_gap_micros = answered.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        let longest_gap_micros = answered.array_windows().map(|[a, b]| b - a).max().unwrap_or_default();
         Self { all, slice_micros, latencies, longest_gap_micros }
     }
 

@@ -24,7 +24,7 @@ const SHOWN_MAX: usize = 24;
 
 /// Renders the HTML section for one violated guarantee.
 pub(super) fn section(guarantee: Guarantee, violated: &Counterexample) -> String {
-    let key = violated.key.as_ref().map(|key| format!("Key <b>{}</b>: ", escaped(key.as_str()))).unwrap_or_default();
+    let key = violated.key.as_ref().map_or_default(|key| format!("Key <b>{}</b>: ", escaped(key.as_str())));
     format!(
         "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{key}{}. {}; each bar goes from the \
          call to its answer, and events are shown in order, not to scale.</p>\n{}</div>\n",

@@ -197,7 +197,7 @@ impl BootstrapCluster {
     fn message(&mut self, message: &BootstrapMessage) -> String {
         match message {
             BootstrapMessage::Announcement(unfounded) => {
-                let bound = unfounded.lowest.map_or_else(String::new, |lowest| {
+                let bound = unfounded.lowest.map_or_default(|lowest| {
                     let lowest = self.incarnation(lowest);
                     format!(", bound to {lowest}")
                 });
@@ -251,7 +251,7 @@ impl BootstrapCluster {
         }
         if line == "one cluster" {
             let records: Vec<_> = self.members.values().filter_map(|member| member.bootstrapped.as_ref()).collect();
-            let is_one = !records.is_empty() && records.windows(2).all(|two| two[0] == two[1]);
+            let is_one = !records.is_empty() && records.array_windows().all(|[a, b]| a == b);
             return if is_one { Ok(()) } else { Err(format!("{} members are founded", records.len())) };
         }
         let (node, wanted) = line.split_once(' ').ok_or("this can't be expected")?;

@@ -9,6 +9,7 @@
 //! Unlike in [`kv_core::testing::LockStep`], each node has a real WAL, real checkpoint files and its own clock, and can
 //! crash. The golden traces depend on the order of work within a round, as defined in this file.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
@@ -321,7 +322,7 @@ impl Cluster {
         }
 
         let applied = self.hosts.get_mut(&node).and_then(|host| host.process.as_mut());
-        for entry in applied.map(|process| process.node.take_applied()).unwrap_or_default() {
+        for entry in applied.map_or_default(|process| process.node.take_applied()) {
             if let Some(words) = self.formatter.applied(&entry) {
                 self.add_trace(node, words);
             }
@@ -343,7 +344,7 @@ impl Cluster {
                 Output::Reply { request, result } => {
                     self.trace.push(format::answer(request, &result));
                     let waiting = self.answers.insert(request, Some(result));
-                    assert!(matches!(waiting, Some(None)), "{request} was asked once and is answered once");
+                    assert_matches!(waiting, Some(None), "{request} was asked once and is answered once");
                 }
                 Output::MapChanged(map) => self.host(node).map = Some(map),
                 Output::Fetch(_) => unreachable!("the key index of scripts never misses"),

@@ -103,7 +103,7 @@ fn check_same(cluster: &Cluster, nodes: &str) -> Result<(), String> {
         let node = NodeId(parsed(node)?);
         states.push(cluster.state(node).ok_or_else(|| format!("node {node} has no state"))?);
     }
-    if states.windows(2).all(|two| two[0] == two[1]) { Ok(()) } else { Err(format!("{states:?}")) }
+    if states.array_windows().all(|[a, b]| a == b) { Ok(()) } else { Err(format!("{states:?}")) }
 }
 
 fn check_status(cluster: &Cluster, node: NodeId, fields: &[&str]) -> Result<(), String> {
@@ -121,6 +121,8 @@ fn check_status(cluster: &Cluster, node: NodeId, fields: &[&str]) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::check_trace;
 
     #[test]
@@ -130,7 +132,7 @@ mod tests {
             assert_eq!(check_trace(good, &output), Some(Ok(())), "{good}");
         }
         for bad in ["saw n3", "not n1", "1x n2", "order follows | leads"] {
-            assert!(matches!(check_trace(bad, &output), Some(Err(_))), "{bad}");
+            assert_matches!(check_trace(bad, &output), Some(Err(_)), "{bad}");
         }
         assert_eq!(check_trace("leader 1", &output), None);
     }

@@ -319,7 +319,7 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
             format!("{}{age}", held.unwrap_or_else(|| "absent".to_owned()))
         }
         Ok(Answer::Written { revision, previous, token: at }) => {
-            let at = at.map_or_else(String::new, |at| format!(" at {}", token(at)));
+            let at = at.map_or_default(|at| format!(" at {}", token(at)));
             let previous = match previous {
                 Previous::NotAsked => String::new(),
                 Previous::Absent => ", was absent".to_owned(),
@@ -369,8 +369,8 @@ fn refusal(error: &Error) -> String {
         Outcome::NotApplied => "not applied",
         Outcome::Unknown => "unknown",
     };
-    let leader = error.leader().map_or_else(String::new, |leader| format!(", ask n{leader}"));
-    let current = error.current().map_or_else(String::new, |current| format!(", revision is {current}"));
+    let leader = error.leader().map_or_default(|leader| format!(", ask n{leader}"));
+    let current = error.current().map_or_default(|current| format!(", revision is {current}"));
     format!("{outcome}, {}{leader}{current}", error.kind().name())
 }
 
@@ -400,8 +400,8 @@ fn command(command: &Command) -> String {
                 Condition::Absent => " if absent".to_owned(),
                 Condition::RevisionIs(revision) => format!(" if {revision}"),
             };
-            let session = session
-                .map_or_else(String::new, |stamp| format!(" (session {}, no. {})", stamp.session, stamp.sequence));
+            let session =
+                session.map_or_default(|stamp| format!(" (session {}, no. {})", stamp.session, stamp.sequence));
             format!("{what}{condition}{session}")
         }
         Command::OpenSession(_) => "open session".to_owned(),

@@ -4,6 +4,8 @@
 //! Bootstrap and handshakes use the core's real implementation. A join is modelled as a single step, and the
 //! `sim --changes` scenarios cover the details.
 
+use std::assert_matches;
+
 use fastrand::Rng;
 use kv_core::{
     bootstrap::{
@@ -61,7 +63,7 @@ impl Run {
     }
 
     fn call(&mut self, host: usize, call: impl FnOnce(&mut Bootstrapper) -> Vec<BootstrapOutput>) -> Verdict {
-        let outputs = self.hosts[host].bootstrapper.as_mut().map(call).unwrap_or_default();
+        let outputs = self.hosts[host].bootstrapper.as_mut().map_or_default(call);
         self.hosts[host].bootstrapper.take_if(|bootstrapper| bootstrapper.must_join());
         self.perform(host, outputs)
     }
@@ -205,5 +207,5 @@ fn a_node_with_another_list_ends() {
         (bootstrapper, outputs)
     });
     let BootstrapOutput::Send { message, .. } = announced[0].clone() else { panic!("{announced:?}") };
-    assert!(matches!(&second.message(id(0), message)[..], [BootstrapOutput::Stop(why)] if why.contains("--peers")));
+    assert_matches!(&second.message(id(0), message)[..], [BootstrapOutput::Stop(why)] if why.contains("--peers"));
 }

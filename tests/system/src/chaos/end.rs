@@ -18,7 +18,7 @@ use crate::chaos::{
 };
 
 /// Maximum time for the cluster to become healthy after all faults are undone.
-const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum time for each shard to accept a write once the cluster is healthy again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for fetching a node's metrics.

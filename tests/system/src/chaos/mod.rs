@@ -84,7 +84,7 @@ fn list(options: &Options) {
     for nemesis in Nemesis::all() {
         let reason = options
             .unavailable_reason(nemesis, namespaces.is_ok())
-            .map_or(String::new(), |reason| format!(" [not here: {reason}]"));
+            .map_or_default(|reason| format!(" [not here: {reason}]"));
         println!("{:<11} {}{reason}", nemesis.name(), nemesis.description());
     }
     match namespaces {

@@ -12,11 +12,11 @@ use kv_judge::history::run::{RunEvent, RunEventData};
 use crate::{chaos::world::World, harness::until};
 
 /// Maximum time until a node can stop. The manual passes the same time to `kv node can-stop --wait`.
-const CAN_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const CAN_STOP_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum time for a node to exit after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a restarted node to become ready.
-pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Restarts each of `nodes` once, one at a time. Calls `reconfigure` with each node before it starts again. The
 /// restarts appear in the history, but don't count as injected faults.

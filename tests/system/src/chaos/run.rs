@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// Maximum time for the cluster to become healthy after it starts.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long the workloads run before fault injection starts.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Deadline for workload calls, unless `--patient` is given.

@@ -32,7 +32,7 @@ impl LongestWaits {
         let writes = operations.iter().filter(|operation| operation.answer().is_some_and(is_write));
         let mut moments: Vec<_> = writes.filter_map(ended).collect();
         moments.sort_unstable();
-        let silence = moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        let silence = moments.array_windows().map(|[a, b]| b - a).max().unwrap_or_default();
         Self { call: done.filter_map(took).max().unwrap_or_default(), write_gap: Duration::from_micros(silence) }
     }
 }

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::print_progress;
 
 /// Timeout for a fault command. A command that exceeds it is killed and counts as failed.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval between checks of whether a fault command or the fault thread has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

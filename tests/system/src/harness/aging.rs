@@ -41,7 +41,7 @@ use super::{
 pub const AGING_FLAGS: [&str; 2] = ["--memory-bytes", "128MiB"];
 
 /// Maximum time for aging a cluster. It usually takes a few seconds.
-const AGING_TIMEOUT: Duration = Duration::from_secs(600);
+const AGING_TIMEOUT: Duration = Duration::from_mins(10);
 /// Maximum time to wait for the checkpoint that one step should cause. The next step then proceeds without it.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for which a node may fail to return its metrics.

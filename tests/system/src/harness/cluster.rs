@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use super::{Process, age, free_ports, last_lines, process::open_log, until};
 
 /// Maximum time for a new cluster to become healthy.
-const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum number of attempts to start a cluster. A start is retried if another process takes one of its ports.
 const START_ATTEMPTS: u32 = 20;
 /// Exit code of a node that couldn't bind one of its addresses.

@@ -89,7 +89,7 @@ mod tests {
         let began = Instant::now();
         let wait = |is: &dyn Fn() -> bool| {
             while !is() {
-                assert!(began.elapsed() < Duration::from_secs(60), "it did not come to that");
+                assert!(began.elapsed() < Duration::from_mins(1), "it did not come to that");
                 thread::sleep(Duration::from_millis(5));
             }
         };

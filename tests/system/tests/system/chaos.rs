@@ -179,7 +179,7 @@ async fn even_the_daemons_of_an_application_end_with_a_run_that_is_interrupted_o
         let script = "kill $PPID; (setsid sleep 600 & echo $! $$ > new; mv new ids); sleep 600";
         let mut run = start(directory.path(), &["--", "sh", "-c", script]);
         let read_ids = async || fs::read_to_string(directory.path().join("ids"));
-        let ids = until(Duration::from_secs(180), read_ids).await.unwrap();
+        let ids = until(Duration::from_mins(3), read_ids).await.unwrap();
 
         run.signal(signal);
         let ended = run.wait().unwrap();

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 
 use crate::programs;
 
-const WAIT: Duration = Duration::from_secs(300);
+const WAIT: Duration = Duration::from_mins(5);
 
 /// Starts `kv-test check` on the file `history` in `directory`, redirecting its output to the file `log` there.
 fn start(directory: &Path, arguments: &[&str]) -> Process {

@@ -172,7 +172,7 @@ fn all_licences_are_on_the_list() {
 fn crates_that_must_have_one_version_have_one() {
     let versions = versions();
     for name in ["tonic", "prost", "h2", "raft"] {
-        let found = versions.get(name).map(Vec::as_slice).unwrap_or_default();
+        let found = versions.get(name).map_or_default(Vec::as_slice);
         assert_eq!(found.len(), 1, "{name}: {found:?}");
     }
 }

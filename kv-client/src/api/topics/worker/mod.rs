@@ -40,7 +40,7 @@ use crate::{
 /// Maximum number of concurrent jobs per worker. Higher values are rejected. This equals the limit on a group's pending
 /// deliveries in one partition.
 pub const CONCURRENCY_MAX: usize = kv_core::topic::PENDING_MAX;
-const HOLD_DEFAULT: Duration = Duration::from_secs(3_600);
+const HOLD_DEFAULT: Duration = Duration::from_hours(1);
 const DRAIN_DEFAULT: Duration = Duration::from_secs(5);
 /// How long to wait for an in-flight claim after the worker is cancelled, so that the claimed messages can be released.
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);

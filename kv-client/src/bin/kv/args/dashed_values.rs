@@ -118,7 +118,7 @@ fn option(command: &Command, word: &OsStr) -> Option<bool> {
         // A short option with its value attached, as in -ojson. If the rest is not a valid value, as in -only, the
         // argument is not an option.
         rest => {
-            let argument = rest.strip_prefix('=').unwrap_or(rest);
+            let argument = rest.trim_prefix('=');
             let possible = option.get_possible_values();
             possible.iter().any(|value| value.matches(argument, false)).then_some(false)
         }
@@ -135,6 +135,8 @@ fn is_dashed(word: &OsStr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{
         args::{Args, Command as Wanted},
@@ -190,7 +192,7 @@ mod tests {
     fn options_are_recognized_in_any_position() {
         let args = parsed(&["put", "k", "v", "--timeout", "2s", "-o", "json", "--if-revision=7"]).unwrap();
         assert_eq!((args.common.timeout.as_secs(), args.common.output), (2, Some(Format::Json)));
-        assert!(matches!(args.command, Wanted::Put(Put { if_revision: Some(7), .. })));
+        assert_matches!(args.command, Wanted::Put(Put { if_revision: Some(7), .. }));
         assert_eq!(put(&["put", "k", "--file", "-h"]).file.as_deref(), Some(std::path::Path::new("-h")));
         assert_eq!(put(&["put", "k", "--", "--if-absent"]).value.as_deref(), Some(OsStr::new("--if-absent")));
         let dashed = put(&["put", "--", "-k", "-5"]);
@@ -202,9 +204,9 @@ mod tests {
         let command = |line: &str| parsed(&line.split(' ').collect::<Vec<_>>()).map(|args| args.command);
         let Ok(Wanted::Scan(scan)) = command("scan --from -x1 --reverse -- -x") else { panic!("no scan") };
         assert_eq!((scan.options.range.prefix, scan.options.range.from), (Some("-x".into()), Some("-x1".into())));
-        assert!(matches!(command("del --prefix -x --yes"), Ok(Wanted::Del(del)) if del.prefix == Some("-x".into())));
-        assert!(matches!(command("incr k -5 --ttl 1m"), Ok(Wanted::Incr(incr)) if incr.by == -5));
-        assert!(matches!(command("lock -x --wait 0 -- ls -l --ttl"), Ok(Wanted::Lock(_))));
+        assert_matches!(command("del --prefix -x --yes"), Ok(Wanted::Del(del)) if del.prefix == Some("-x".into()));
+        assert_matches!(command("incr k -5 --ttl 1m"), Ok(Wanted::Incr(incr)) if incr.by == -5);
+        assert_matches!(command("lock -x --wait 0 -- ls -l --ttl"), Ok(Wanted::Lock(_)));
         assert_eq!(command("scan a -h").unwrap_err(), ErrorKind::DisplayHelp);
         // The first case is what `--prefix $UNSET --yes` expands to.
         for wrong in

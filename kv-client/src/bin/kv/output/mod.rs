@@ -93,7 +93,7 @@ impl Output {
         let has_separator = |field: &[u8]| memchr2(b'\t', b'\n', field).is_some();
         let fields = fields.iter().map(|field| (*field, !self.is_chosen && has_separator(field)));
         let value = value.map(|value| match self.escapes(value) {
-            false if !self.is_chosen => (value.strip_suffix(b"\n").unwrap_or(value), false),
+            false if !self.is_chosen => (value.trim_suffix(b"\n"), false),
             is_escaped => (value, is_escaped),
         });
 
@@ -121,7 +121,7 @@ impl Output {
 
     /// Returns whether `value` has several lines, and is therefore escaped in the default output to a pipe or file.
     pub(crate) fn escapes(&self, value: &[u8]) -> bool {
-        !self.is_chosen && !self.is_terminal && memchr(b'\n', value.strip_suffix(b"\n").unwrap_or(value)).is_some()
+        !self.is_chosen && !self.is_terminal && memchr(b'\n', value.trim_suffix(b"\n")).is_some()
     }
 
     /// Writes a line to standard output.

@@ -83,7 +83,7 @@ async fn the_steps_of_a_backup_never_reach_a_new_cluster_at_the_same_address() {
     let nodes = Nodes::of(&cluster.client().await.unwrap()).await.unwrap();
     let prepare = async || {
         let call = Call { node: NodeId(1), shard: ShardId(1), step: BackupStep::Prepare };
-        nodes.run(CutId(1), vec![call], Duration::from_secs(60)).await.remove(0).1
+        nodes.run(CutId(1), vec![call], Duration::from_mins(1)).await.remove(0).1
     };
     prepare().await.unwrap();
 

@@ -24,7 +24,7 @@ use super::{Cluster, json, until};
 
 const KEYS: usize = 160;
 const PREFIX: &str = "in/";
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stored {
@@ -207,7 +207,7 @@ fn run_seed(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let cluster = Cluster::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let client = Client::builder().url(&cluster.nodes.url()).unwrap().deadline(Duration::from_secs(60));
+    let client = Client::builder().url(&cluster.nodes.url()).unwrap().deadline(Duration::from_mins(1));
     let client = runtime.block_on(client.connect()).unwrap();
 
     let History { states, backups: [(from, earlier), (to, later)] } =

@@ -1,6 +1,7 @@
 //! Tests each step of the bootstrap protocol, and runs many randomized scenarios with lost and duplicated messages,
 //! crashes and wiped disks.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 
 use super::*;
@@ -250,15 +251,13 @@ fn one_node_is_a_cluster() {
     world.persisted(NodeId(1));
     assert_eq!(world.bootstrapped_count(), 1);
     let (_, outputs) = Bootstrapper::new(start(NodeId(1), 1, world.machines[&NodeId(1)].disk.clone(), 9)).unwrap();
-    assert!(
-        matches!(&outputs[..], [BootstrapOutput::Bootstrapped(record)] if Some(&record) == world.records().first())
-    );
+    assert_matches!(&outputs[..], [BootstrapOutput::Bootstrapped(record)] if Some(&record) == world.records().first());
 }
 
 #[test]
 fn a_waiting_node_names_the_members_that_it_waits_for() {
     let (mut bootstrapper, outputs) = Bootstrapper::new(start(NodeId(1), 3, None, 1)).unwrap();
-    assert!(matches!(&outputs[..], [BootstrapOutput::Persist(_)]), "nothing is said before the incarnation is synced");
+    assert_matches!(&outputs[..], [BootstrapOutput::Persist(_)], "nothing is said before the incarnation is synced");
     assert_eq!(bootstrapper.tick(), []);
 
     let waiting = |outputs: Vec<BootstrapOutput>| {
@@ -291,10 +290,10 @@ fn a_configuration_mismatch_stops_the_node_with_the_higher_id() {
     let _ = two.persisted();
     let BootstrapOutput::Send { message, .. } = &two.tick()[0] else { panic!() };
     let outputs = one.message(NodeId(2), message.clone());
-    assert!(matches!(&outputs[..], [BootstrapOutput::Waiting(why)] if why.contains("with a different configuration")));
+    assert_matches!(&outputs[..], [BootstrapOutput::Waiting(why)] if why.contains("with a different configuration"));
     let BootstrapOutput::Send { message, .. } = &one.tick()[0] else { panic!() };
     let outputs = two.message(NodeId(1), message.clone());
-    assert!(matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("start both with the same values")));
+    assert_matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("start both with the same values"));
     assert!(two.is_misconfigured());
     assert_eq!(two.tick(), []);
 }
@@ -327,14 +326,14 @@ fn answer_of_bootstrapped_node(from: NodeId, change: impl Fn(&mut Announcement))
 
 #[test]
 fn a_bootstrapped_member_offers_the_record_or_says_why_not() {
-    assert!(matches!(answer_of_bootstrapped_node(NodeId(3), |_| ()).0, BootstrapMessage::Offer(_)));
+    assert_matches!(answer_of_bootstrapped_node(NodeId(3), |_| ()).0, BootstrapMessage::Offer(_));
     let (message, announced) = answer_of_bootstrapped_node(NodeId(3), |other| other.incarnation.0 += 1);
-    assert!(matches!(&message, BootstrapMessage::Refusal { incarnation, reason: BootstrapRefusal::Wiped { .. } }
-        if *incarnation == announced.incarnation));
+    assert_matches!(&message, BootstrapMessage::Refusal { incarnation, reason: BootstrapRefusal::Wiped { .. } }
+        if *incarnation == announced.incarnation);
     let (message, _) = answer_of_bootstrapped_node(NodeId(4), |_| ());
-    assert!(matches!(message, BootstrapMessage::Refusal { reason: BootstrapRefusal::NotNamed { .. }, .. }));
+    assert_matches!(message, BootstrapMessage::Refusal { reason: BootstrapRefusal::NotNamed { .. }, .. });
     let (message, _) = answer_of_bootstrapped_node(NodeId(3), |other| other.digest.0 += 1);
-    assert!(matches!(message, BootstrapMessage::Refusal { reason: BootstrapRefusal::OtherConfiguration { .. }, .. }));
+    assert_matches!(message, BootstrapMessage::Refusal { reason: BootstrapRefusal::OtherConfiguration { .. }, .. });
 }
 
 #[test]
@@ -348,7 +347,7 @@ fn a_refusal_stops_only_the_incarnation_that_it_names() {
     };
     assert_eq!(bootstrapper.message(NodeId(1), refusal(Incarnation(6))), []);
     let outputs = bootstrapper.message(NodeId(1), refusal(own));
-    assert!(matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("wiped")));
+    assert_matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("wiped"));
 }
 
 #[test]

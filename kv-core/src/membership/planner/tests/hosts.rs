@@ -1,5 +1,7 @@
 //! Planner tests for hosts that run several members, and for how many peers each node shares shards with.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -10,7 +12,7 @@ use crate::{
 
 impl Cluster {
     fn add_members(&mut self, host: NodeId, count: usize) {
-        (0..count).for_each(|_| assert!(matches!(self.ask_to_join("", 1, Some(host)), ClusterOutcome::Joined(_))));
+        (0..count).for_each(|_| assert_matches!(self.ask_to_join("", 1, Some(host)), ClusterOutcome::Joined(_)));
     }
 
     /// Creates a fully rebalanced cluster with 48 shards on three hosts, each running `members` nodes.

@@ -242,7 +242,7 @@ impl Proposals {
     pub(in crate::replica::requests) fn abandon_up_to(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         while let Some(first) = self.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
         {
-            let waiting = self.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
+            let waiting = self.take(first).map_or_default(|proposed| proposed.waiting);
             for request in waiting.iter().filter_map(CommandWaiter::unanswered) {
                 let message = "the replica installed the state of another replica, which had already applied the write";
                 cx.reply(request, Err(Error::unknown(ErrorKind::NoQuorum, message)));

@@ -316,9 +316,7 @@ impl Proposals {
         let totals = &proposed.totals;
         self.last_removed = self.last_removed.max(index);
         self.count -= proposed.waiting.len();
-        while self.early.front().is_some_and(|(early, _)| *early <= index) {
-            self.early.pop_front();
-        }
+        while self.early.pop_front_if(|(early, _)| *early <= index).is_some() {}
 
         self.early_commands -= totals.early_commands;
         self.early_bytes -= totals.early_bytes;

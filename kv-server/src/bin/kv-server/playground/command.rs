@@ -196,6 +196,8 @@ fn nodes(text: &str) -> Option<Vec<u64>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use kv_judge::fuzz::Target;
 
     use super::*;
@@ -235,7 +237,7 @@ mod tests {
         for line in ["incr issue #12", "del --yes --prefix issue #12", "lock job #1"] {
             assert!(Command::parse(line).unwrap_err().contains("may be text or a comment"), "{line}");
         }
-        assert!(matches!(Command::parse("incr issue # a comment"), Ok(Command::Data(_))));
+        assert_matches!(Command::parse("incr issue # a comment"), Ok(Command::Data(_)));
     }
 
     #[test]
@@ -266,7 +268,7 @@ mod tests {
     fn options_match_the_kv_cli() {
         <DataCommand as clap::CommandFactory>::command().debug_assert();
         for line in ["scan 'a b' --reverse --limit 2", "incr k -5", "del --prefix a -y", "lock -x", "\\sleep 1.5s"] {
-            assert!(matches!(Command::parse(line), Ok(Command::Data(_))), "{line}");
+            assert_matches!(Command::parse(line), Ok(Command::Data(_)), "{line}");
         }
         assert!(Command::parse("scan --revers").unwrap_err().contains("--reverse"));
         assert_eq!(Command::parse("del '--prefix'"), Ok(Command::Delete("--prefix".into())));

@@ -86,7 +86,7 @@ async fn run_playground(arguments: cli::Playground, logger: &logging::Logger) ->
     ));
     for node in session.cluster.nodes() {
         if let Some(addresses) = session.cluster.addresses(node) {
-            let http = addresses.http.map(|http| format!("  metrics {scheme}://{http}/metrics")).unwrap_or_default();
+            let http = addresses.http.map_or_default(|http| format!("  metrics {scheme}://{http}/metrics"));
             print_line(format_args!("  node {node}  clients {}{http}", addresses.client));
         }
     }

@@ -161,8 +161,7 @@ impl Session {
                 Err(reason) => format!("no answer: {reason}"),
             };
             let member_state = layout.node(node.node).map(|node| node.standing).filter(|is| *is != Standing::Active);
-            let member_state =
-                member_state.map(|member_state| format!(", {}", member_state.name())).unwrap_or_default();
+            let member_state = member_state.map_or_default(|member_state| format!(", {}", member_state.name()));
             print_line(format_args!("  node {}  {}  leads {leads}  {state}{member_state}", node.node, node.address));
         }
 

@@ -16,8 +16,8 @@ use crate::{output::print_error, serve::new_runtime};
 const RIGHTS: &str = r#"{"user":"playground","all":true}"#;
 /// TTL of the playground's WebSocket authentication ticket. Every start issues a new ticket, so without a TTL, old
 /// tickets would accumulate in a `--data` directory.
-const TICKET_TTL: Duration = Duration::from_secs(7 * 24 * 3_600);
-const TICKET_WAIT: Duration = Duration::from_secs(60);
+const TICKET_TTL: Duration = Duration::from_hours(7 * 24);
+const TICKET_WAIT: Duration = Duration::from_mins(1);
 /// Maximum number of WebSocket connections in the playground. The nodes need the rest of the process's file
 /// descriptors.
 const SOCKETS_MAX: usize = 1_000;

@@ -1,5 +1,7 @@
 //! Tests for coalescing the heartbeats of many Raft groups into one message.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Generates a random Raft heartbeat that has no optional fields. If `answers` is set, generates a heartbeat response
@@ -113,7 +115,7 @@ fn invalid_rows_are_rejected_and_the_other_messages_accepted() {
         let mut bad = rows(3);
         shorten(&mut bad);
         let read = read_all(vec![other(), message(bad), other()]);
-        assert!(matches!(&read[..], [Ok(_), Err(_), Ok(_)]), "{read:?}");
+        assert_matches!(&read[..], [Ok(_), Err(_), Ok(_)], "{read:?}");
     }
 
     let counts = |counts: &[usize]| {

@@ -166,7 +166,7 @@ pub fn judge_all(
     let is_assumed = matches!(initial, InitialValue::Assumed);
     let mut undecided = None;
     for (key, operations) in registers {
-        let of_key = key.as_ref().map(|key| format!(" of key {key}")).unwrap_or_default();
+        let of_key = key.as_ref().map_or_default(|key| format!(" of key {key}"));
         match judge_from(first_value, operations) {
             RegisterVerdict::Ok => {}
             RegisterVerdict::Undecided => {
@@ -261,6 +261,8 @@ impl<'a> ValueInterner<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::history::jepsen::read;
 
@@ -280,9 +282,9 @@ mod tests {
         assert_eq!(then(":info", 1), RegisterVerdict::Ok);
         assert_eq!(then(":info", 2), RegisterVerdict::Ok);
         assert_eq!(then(":fail", 1), RegisterVerdict::Ok);
-        assert!(matches!(then(":fail", 2), RegisterVerdict::Violated(_)));
-        assert!(matches!(then(":ok", 1), RegisterVerdict::Violated(_)));
-        assert!(matches!(then(":info", 3), RegisterVerdict::Violated(_)));
+        assert_matches!(then(":fail", 2), RegisterVerdict::Violated(_));
+        assert_matches!(then(":ok", 1), RegisterVerdict::Violated(_));
+        assert_matches!(then(":info", 3), RegisterVerdict::Violated(_));
     }
 
     /// Returns a Jepsen log of 40 operations that all time out. `call` formats each operation, given a number from 100
@@ -307,7 +309,7 @@ mod tests {
                 let start = format!("{before}{race}{}", read_of(found));
                 assert_eq!(judged(&format!("{start}{after}")), RegisterVerdict::Ok);
                 let stale = format!("{start}{}{after}", read_of(3 - found));
-                assert!(matches!(judged(&stale), RegisterVerdict::Violated(_)), "{stale}");
+                assert_matches!(judged(&stale), RegisterVerdict::Violated(_), "{stale}");
             }
         }
     }
@@ -319,9 +321,7 @@ mod tests {
             steps(&read(text).unwrap().registers[&None]).may.iter().map(|step| step.effect).collect()
         };
         assert_eq!(kept(&history), []);
-        assert!(
-            matches!(kept(&(history + &read_of(1)))[..], [RegisterEffect::Write(value), RegisterEffect::Cas(old, _)] if value == old)
-        );
+        assert_matches!(kept(&(history + &read_of(1)))[..], [RegisterEffect::Write(value), RegisterEffect::Cas(old, _)] if value == old);
     }
 
     /// Returns whether the `remaining` operations are linearizable from `value`, by trying every order without any of

@@ -1,5 +1,7 @@
 //! Tests that a history exported in Jepsen's format gives the same result when it is read back and checked.
 
+use std::assert_matches;
+
 use crate::{
     checkers::{
         self, Verdict,
@@ -34,10 +36,7 @@ fn one_key_is_a_register_with_compare_and_set() {
     assert!(text.contains(":type :invoke, :f :write, :value nil}"), "{text}");
     assert_eq!(judge(&read(&text).unwrap().registers[&None]), RegisterVerdict::Ok);
     assert_eq!(judge(&read(&written(Some("k"), "absent")).unwrap().registers[&None]), RegisterVerdict::Ok);
-    assert!(matches!(
-        judge(&read(&written(Some("k"), "6:v0")).unwrap().registers[&None]),
-        RegisterVerdict::Violated(_)
-    ));
+    assert_matches!(judge(&read(&written(Some("k"), "6:v0")).unwrap().registers[&None]), RegisterVerdict::Violated(_));
 }
 
 #[test]

@@ -5,6 +5,8 @@ mod anomalies;
 mod cycles;
 mod edn;
 
+use std::assert_matches;
+
 use super::*;
 use crate::history::{
     History,
@@ -311,10 +313,7 @@ fn a_search_that_hits_its_step_limit_does_not_pass() {
     let run = run(&history);
     let settings = &run.about.settings;
     let status = order::judge_within(run.history.operations(), &Index::of(&run.history), settings, 10_000);
-    assert!(
-        matches!(&status, Status::Undecided(why) if why.contains("41 of them writes of unknown outcome")),
-        "{status:?}"
-    );
+    assert_matches!(&status, Status::Undecided(why) if why.contains("41 of them writes of unknown outcome"));
     let judged = CheckResults { findings: vec![Finding { guarantee: Guarantee::Order, status }] };
     assert_eq!(judged.verdict(), Verdict::Undecided);
 }

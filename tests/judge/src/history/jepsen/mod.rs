@@ -88,7 +88,7 @@ impl fmt::Display for RegisterOperation {
             Some((_, OperationOutcome::Fail)) => format!("fail at line {line}"),
             Some((_, OperationOutcome::Info)) => format!("info at line {line}"),
             Some((_, OperationOutcome::Ok)) => {
-                format!("ok{} at line {line}", found.map(|found| format!(" {found}")).unwrap_or_default())
+                format!("ok{} at line {line}", found.map_or_default(|found| format!(" {found}")))
             }
         };
         write!(f, "line {call_line}: process {} {asked} -> {end}", self.process)

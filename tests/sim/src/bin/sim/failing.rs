@@ -47,7 +47,7 @@ pub(crate) fn report_failure(arguments: &Arguments, failed: FinishedRun) {
     if let Some(name) = &arguments.save {
         let why = arguments.why.clone().unwrap_or_else(|| {
             let failure = again.report.failure.as_ref();
-            failure.map_or_else(String::new, |violation| format!("{} did not hold", violation.property))
+            failure.map_or_default(|violation| format!("{} did not hold", violation.property))
         });
         save(name, &why, &plan);
     }

@@ -24,7 +24,7 @@ pub(crate) fn report_coverage(coverage: &PointCoverage, table: bool, required: O
         RequiredPoints::Day => Required::Day,
         RequiredPoints::Runs => Required::Runs,
     });
-    let missing = required.map_or_else(Vec::new, |required| coverage.missing(required));
+    let missing = required.map_or_default(|required| coverage.missing(required));
     for point in &missing {
         print_line(format_args!("never reached: {}: {}", point.name(), point.sentence()));
     }

@@ -132,7 +132,7 @@ impl ExpectedContents {
 
         let value_bytes: usize = expected.iter().map(|(_, (entry, _))| entry.value.as_bytes().len()).sum();
         let has_all = if request.totals.is_some() {
-            let counted = page.groups.first().map(|(_, totals)| *totals).unwrap_or_default();
+            let counted = page.groups.first().map_or_default(|(_, totals)| *totals);
             counted.keys == expected.len() as u64 && counted.value_bytes == value_bytes as u64
         } else {
             page.entries.iter().map(|found| &found.key).eq(expected.iter().map(|(key, _)| *key))

@@ -1,6 +1,8 @@
 //! Tests for specific disk problems: a stalled disk, a WAL that can't be truncated, and corruption that looks like a
 //! torn write.
 
+use std::assert_matches;
+
 use kv_core::{
     log::{
         Log, LogSettings,
@@ -167,8 +169,9 @@ fn a_changed_wal_without_such_corruption_is_detected() {
     let hard_state = HardState { term: found.hard_state.term.next(), ..found.hard_state };
     let records = vec![Record::HardState { shard: *shard, hard_state }];
     log.append(&LogBatch { records, ..LogBatch::default() }).unwrap();
-    assert!(
-        matches!(classify_corruption(&disk, &other, &settings), CorruptionEffect::Wrong(_)),
+    assert_matches!(
+        classify_corruption(&disk, &other, &settings),
+        CorruptionEffect::Wrong(_),
         "a term that was never written"
     );
     assert_eq!(

@@ -245,7 +245,7 @@ impl World {
 
         let (down, _) = self.machines.iter().enumerate().find(is_down)?;
         let waits_for = self.machines[down].member.as_ref().and_then(|member| member.waits_for.clone());
-        Some(format!("node {} is not up{}", down + 1, waits_for.map_or_else(String::new, |whom| format!(": {whom}"))))
+        Some(format!("node {} is not up{}", down + 1, waits_for.map_or_default(|whom| format!(": {whom}"))))
     }
 
     fn compare_states(&mut self) {

@@ -1,6 +1,7 @@
 //! Tests checkpoint files that are corrupt, truncated, swapped or missing, and a key index that is lost, corrupt,
 //! failing or returning wrong results.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 
 use kv_core::{
@@ -131,11 +132,12 @@ fn an_older_checkpoint_is_loaded_if_it_is_still_usable() {
 fn no_file_and_no_initial_state_is_a_failure() {
     let history = History::new(6, 1, 3, 12);
     let mut bench = Bench::new();
-    assert!(matches!(bench.load(LogIndex(1), None, None), LoadOutcome::Failed(_)));
+    assert_matches!(bench.load(LogIndex(1), None, None), LoadOutcome::Failed(_));
     let loaded = bench.load(LogIndex(1), None, Some(history.initial()));
     assert_eq!(bench.check(&history, loaded), LogIndex(1));
-    assert!(
-        matches!(bench.load(LogIndex(2), None, Some(history.initial())), LoadOutcome::Failed(_)),
+    assert_matches!(
+        bench.load(LogIndex(2), None, Some(history.initial())),
+        LoadOutcome::Failed(_),
         "it is below what is asked"
     );
 }
@@ -196,8 +198,9 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
             assert_eq!(events.len(), 1, "a checkpoint that failed is not durable");
             bench.submit_write(&history, 4);
             let refused = bench.run();
-            assert!(
-                matches!(refused[..], [CheckpointEvent::TreeFailed { .. }]),
+            assert_matches!(
+                refused[..],
+                [CheckpointEvent::TreeFailed { .. }],
                 "nothing is written on a tree not proven"
             );
 

@@ -1,6 +1,8 @@
 //! Tests how a parent shard drops a split child's records: computing their hash sum, the checkpoint that lists them as
 //! dropped, and the compaction that deletes them.
 
+use std::assert_matches;
+
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     command::{Action, Command, Condition, Write},
@@ -127,8 +129,9 @@ fn files_that_do_not_add_up_to_their_digest_give_no_sum() {
     leader.split(split(2, 1));
     leader.bench.worker.submit(SUM);
     let events = leader.bench.run();
-    assert!(
-        matches!(events[..], [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::ChildSummed { child: None, .. }]),
+    assert_matches!(
+        events[..],
+        [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::ChildSummed { child: None, .. }],
         "{events:?}"
     );
 }

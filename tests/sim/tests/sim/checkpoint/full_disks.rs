@@ -1,5 +1,7 @@
 //! Tests how checkpoints behave when the disk fills up, and how space is reclaimed on a disk that kv filled itself.
 
+use std::assert_matches;
+
 use kv_core::checkpoint::job::{CheckpointEvent, CheckpointJob};
 
 use crate::checkpoint::{
@@ -22,7 +24,7 @@ fn deletes_free_space_for_other_values() {
     let full = bench.disk.bytes_used() + 12 * VALUE_BYTES as u64;
     bench.disk.set_bytes_max(Some(full));
     bench.submit_write(&without_deletes, 2);
-    assert!(matches!(bench.run()[..], [CheckpointEvent::NoSpace { .. }]));
+    assert_matches!(bench.run()[..], [CheckpointEvent::NoSpace { .. }]);
 
     bench.write(&history, [2]);
     assert!(
@@ -68,7 +70,7 @@ fn a_state_is_not_discarded_for_a_temporarily_unusable_index() {
         bench.store.fail_read_after(0);
         events.append(&mut bench.step().events);
     }
-    assert!(matches!(events[..], [CheckpointEvent::LoadDeferred { .. }]), "{events:?}");
+    assert_matches!(events[..], [CheckpointEvent::LoadDeferred { .. }], "{events:?}");
     let loaded = bench.load(at_least, None, None);
     assert_eq!(bench.check(&history, loaded), history.index(3), "nothing was wrong with its files");
 }

@@ -1,6 +1,8 @@
 //! Tests Raft snapshot installs, with crashes at every step: a peer's checkpoint is fetched and verified, and then
 //! replaces the replica's own.
 
+use std::assert_matches;
+
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob, Manifest},
     configuration::Configuration,
@@ -128,7 +130,7 @@ impl Bench {
 
     /// Fetches the checkpoint that `sender` offered, and asserts that it passes verification.
     pub(crate) fn take(&mut self, sender: &mut Bench, manifest: &Manifest) {
-        assert!(matches!(gather(sender, self, manifest, |_, _| {}), GatherOutcome::Verified(_)));
+        assert_matches!(gather(sender, self, manifest, |_, _| {}), GatherOutcome::Verified(_));
     }
 }
 
@@ -154,9 +156,7 @@ fn only_missing_files_are_sent_and_the_replica_continues_from_there() {
     let manifest = offer(&mut sender, STREAM).unwrap();
     assert_eq!(manifest.files.len(), 8);
     for (mut receiver, sent) in [(receiver, 5), (Bench::new(), 8)] {
-        assert!(
-            matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(count) if count == sent)
-        );
+        assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(count) if count == sent);
         let install = install_of(&manifest);
         let loaded = receiver.load(manifest.index, Some(install.clone()), None);
         assert_eq!(receiver.check(&history, loaded), history.index(8));
@@ -221,13 +221,13 @@ pub(crate) fn refetched_unverified_files_are_not_mistaken_for_those_that_the_log
     // refers to.
     receiver.disk.corrupt_any("files/r7/set-1/delta", &mut fastrand::Rng::with_seed(1)).unwrap();
     let mut receiver = receiver.restart();
-    assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_)));
+    assert_matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_));
     assert!(send(&mut sender, &mut receiver, &manifest, |_, _| {}).is_ok());
 
     // Kill the process before the files are synced. They still appear complete in the page cache.
     receiver.disk.kill();
     let mut receiver = receiver.restart();
-    assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_)));
+    assert_matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_));
 
     receiver.take(&mut sender, &manifest);
     receiver.disk.crash_keeping(|| false, |_, _| false);
@@ -252,10 +252,10 @@ fn a_piece_corrupted_in_transit_is_detected_and_can_be_resent() {
                 bytes[bit / 8] ^= 1 << (bit % 8);
             }
         };
-        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, spoil), GatherOutcome::Failed(_)));
+        assert_matches!(gather(&mut sender, &mut receiver, &manifest, spoil), GatherOutcome::Failed(_));
         assert!(receiver.disk.paths().is_empty(), "it was thrown away");
     }
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(8)));
+    assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(8));
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn a_corrupt_local_file_is_not_mistaken_for_the_offered_one() {
     // Flip a bit in a record, and then a bit in the hash at the end of the file.
     for bit in [200, last] {
         receiver.disk.flip_bit(&base, bit);
-        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(6)));
+        assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(6));
         receiver.worker.submit(CheckpointJob::Discard { replica: REPLICA, staging: manifest.staging() });
         receiver.run();
         receiver.disk.flip_bit(&base, bit);
@@ -287,9 +287,9 @@ fn a_replica_that_lost_its_checkpoint_takes_an_older_one_that_its_log_continues(
     let base = receiver.disk.paths().into_iter().find(|path| path.ends_with("base-11")).unwrap();
     receiver.disk.flip_bit(&base, 200);
     let mut receiver = receiver.restart();
-    assert!(matches!(receiver.load(history.index(8), None, None), LoadOutcome::Failed(_)));
+    assert_matches!(receiver.load(history.index(8), None, None), LoadOutcome::Failed(_));
     let manifest = offer(&mut sender, STREAM).unwrap();
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(8)));
+    assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(8));
     let loaded = receiver.load(history.index(8), Some(install_of(&manifest)), None);
     assert_eq!(receiver.check(&history, loaded), history.index(8));
     receiver.write(&history, 9..=10);
@@ -305,7 +305,7 @@ fn an_install_whose_files_are_nowhere_fails_and_leaves_all_as_it_is() {
     let manifest = offer(&mut sender, STREAM).unwrap();
     let paths = receiver.disk.paths();
     let failed = receiver.load(manifest.index, Some(install_of(&manifest)), Some(history.initial()));
-    assert!(matches!(failed, LoadOutcome::Failed(_)));
+    assert_matches!(failed, LoadOutcome::Failed(_));
     assert_eq!(receiver.disk.paths(), paths);
 }
 
@@ -332,15 +332,16 @@ fn lists_that_can_not_be_a_checkpoint_are_refused() {
 
     let paths = receiver.disk.paths();
     for manifest in lists {
-        assert!(
-            matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Failed(_)),
+        assert_matches!(
+            gather(&mut sender, &mut receiver, &manifest, |_, _| {}),
+            GatherOutcome::Failed(_),
             "{manifest:?}"
         );
         assert_eq!(receiver.disk.paths(), paths);
     }
 
     let other_digest = bad(&|manifest| manifest.digest.0 ^= 1);
-    assert!(matches!(gather(&mut sender, &mut receiver, &other_digest, |_, _| {}), GatherOutcome::Failed(_)));
+    assert_matches!(gather(&mut sender, &mut receiver, &other_digest, |_, _| {}), GatherOutcome::Failed(_));
 }
 
 #[test]
@@ -351,7 +352,7 @@ fn running_out_of_space_for_a_peers_files_loses_only_those_files() {
     let used = receiver.disk.bytes_used();
     receiver.disk.set_bytes_max(Some(used + used / 2));
     let gathered = gather(&mut sender, &mut receiver, &manifest, |_, _| {});
-    assert!(matches!(gathered, GatherOutcome::Failed(reason) if reason.contains("no space left")));
+    assert_matches!(gathered, GatherOutcome::Failed(reason) if reason.contains("no space left"));
     let loaded = receiver.load(history.index(3), None, None);
     assert_eq!(receiver.check(&history, loaded), history.index(3));
 }
@@ -383,10 +384,10 @@ fn an_interrupted_stream_resumes_and_a_discarded_one_leaves_nothing() {
     assert_eq!(write(&mut receiver, 1, 0, second.slice(..9)), 9);
     assert_eq!(points::take().of(Point::PieceElsewhere), 2);
 
-    assert!(matches!(
+    assert_matches!(
         gather(&mut sender, &mut receiver, &manifest, |file, _| assert_ne!(file, 0)),
         GatherOutcome::Verified(7)
-    ));
+    );
 
     receiver.worker.submit(CheckpointJob::Discard { replica: REPLICA, staging });
     assert!(receiver.run().is_empty());
@@ -460,9 +461,9 @@ fn leftover_files_survive_a_load_and_are_verified_before_use() {
     assert_eq!((receiver.check(&history, loaded), stagings(&receiver)), (history.index(3), 1));
     let path = receiver.disk.paths().into_iter().find(|path| path.contains("staging-") && path.ends_with("delta-51"));
     receiver.disk.flip_bit(&path.expect("it was sent whole"), 300);
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Failed(_)));
+    assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Failed(_));
     assert_eq!(stagings(&receiver), 0, "it can't be told which file it was");
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(5)));
+    assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(5));
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Tests overwrites of large values on a node with spare memory, covering the record hash cache and deferred major
 //! compactions.
 
+use std::assert_matches;
+
 use kv_core::{
     checkpoint::job::CheckpointEvent,
     points::{self, Point},
@@ -49,7 +51,7 @@ fn a_checkpoint_that_ran_out_of_space_leaves_no_hashes_behind() {
 
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used()));
     bench.submit_write(&history, 2);
-    assert!(matches!(bench.run()[..], [CheckpointEvent::NoSpace { .. }]));
+    assert_matches!(bench.run()[..], [CheckpointEvent::NoSpace { .. }]);
 
     bench.disk.set_bytes_max(None);
     assert_eq!(bench.write(&history, [2]).durable, Some(history.index(2)));

@@ -1,5 +1,7 @@
 //! Tests reading a checkpoint's files for a peer while the replica keeps writing new checkpoints.
 
+use std::assert_matches;
+
 use kv_core::checkpoint::{
     COMPACTION_WIDTH, OFFERS_MAX,
     job::{CheckpointEvent, CheckpointJob, Manifest},
@@ -90,16 +92,16 @@ fn a_corrupt_offered_file_is_detected_by_its_sender() {
             bench.worker.submit(CheckpointJob::ReadPiece { stream: 1, file, offset: 0 });
             bench.run()
         };
-        assert!(matches!(read(0)[..], [CheckpointEvent::PieceRead { .. }]), "another file is whole");
+        assert_matches!(read(0)[..], [CheckpointEvent::PieceRead { .. }], "another file is whole");
         let found = read(1);
         let [CheckpointEvent::PieceRead { .. }, CheckpointEvent::TreeFailed { reason, .. }] = &found[..] else {
             panic!("{way}: {found:?}");
         };
         assert!(reason.contains(&manifest.files[1].name), "{reason}");
-        assert!(matches!(read(1)[..], [CheckpointEvent::PieceRead { .. }]), "it is told once");
+        assert_matches!(read(1)[..], [CheckpointEvent::PieceRead { .. }], "it is told once");
 
         bench.submit_write(&history, 4);
-        assert!(matches!(bench.run()[..], [CheckpointEvent::TreeFailed { .. }]), "nothing more is built on it");
+        assert_matches!(bench.run()[..], [CheckpointEvent::TreeFailed { .. }], "nothing more is built on it");
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests that a replica that needs several Raft snapshots in a row keeps its existing files and reads only the new
 //! ones.
 
+use std::assert_matches;
+
 use kv_core::checkpoint::{
     Worker,
     job::{CheckpointEvent, CheckpointJob, Manifest},
@@ -38,7 +40,7 @@ impl Round {
         sender.write(&history, 1..=2);
         let first = offer(&mut sender, STREAM).unwrap();
         receiver.take(&mut sender, &first);
-        assert!(matches!(receiver.load(first.index, Some(install_of(&first)), None), LoadOutcome::Loaded(..)));
+        assert_matches!(receiver.load(first.index, Some(install_of(&first)), None), LoadOutcome::Loaded(..));
         sender.write(&history, 3..=5);
         let second = offer(&mut sender, STREAM).unwrap();
         Self { history, sender, receiver, first, second }
@@ -53,7 +55,7 @@ impl Round {
     }
 
     fn finish(&mut self, files_sent: usize) {
-        assert!(matches!(self.gather(), GatherOutcome::Verified(sent) if sent == files_sent));
+        assert_matches!(self.gather(), GatherOutcome::Verified(sent) if sent == files_sent);
         let loaded = self.load();
         assert_eq!(self.receiver.check(&self.history, loaded), self.second.index);
     }
@@ -69,7 +71,7 @@ fn the_first_round_reads_the_base_once_and_the_second_neither_reads_nor_writes_i
     let base_bytes = round.first.files[0].bytes;
     let work = round.receiver.disk.take_counters();
     assert!((base_bytes..base_bytes * 11 / 10).contains(&work.bytes_read), "{work:?}");
-    assert!(matches!(round.gather(), GatherOutcome::Verified(3)));
+    assert_matches!(round.gather(), GatherOutcome::Verified(3));
     let loaded = round.load();
     let work = round.receiver.disk.take_counters();
     assert!(work.bytes_read + work.bytes_written < base_bytes / 5, "{work:?}");
@@ -89,7 +91,7 @@ fn a_disk_without_links_copies() {
 fn a_crash_at_any_step_of_a_further_round_leaves_the_state_that_the_log_names() {
     let mut round = Round::second(Bench::new());
     round.receiver.disk.record_images();
-    assert!(matches!(round.gather(), GatherOutcome::Verified(3)));
+    assert_matches!(round.gather(), GatherOutcome::Verified(3));
     let logged = round.receiver.disk.images_taken();
     round.load();
     for (step, image) in round.receiver.disk.take_images().iter().enumerate() {
@@ -111,10 +113,7 @@ fn a_corrupt_new_delta_is_refused() {
     for spoiled in 2..5 {
         let mut round = Round::second(Bench::new());
         let spoil = |file, bytes: &mut Vec<u8>| bytes[30] ^= u8::from(file == spoiled);
-        assert!(matches!(
-            gather(&mut round.sender, &mut round.receiver, &round.second, spoil),
-            GatherOutcome::Failed(_)
-        ));
+        assert_matches!(gather(&mut round.sender, &mut round.receiver, &round.second, spoil), GatherOutcome::Failed(_));
         round.finish(3);
     }
 }
@@ -133,14 +132,14 @@ fn a_new_delta_with_right_checksums_and_a_wrong_record_is_refused() {
     round.second.files[4].hash = xxhash_rust::xxh3::xxh3_128(&bytes[..hashed]);
     bytes[hashed..].copy_from_slice(&round.second.files[4].hash.to_le_bytes());
     round.sender.disk.replace(path, bytes);
-    assert!(matches!(round.gather(), GatherOutcome::Failed(reason) if reason.contains("do not match its digest")));
+    assert_matches!(round.gather(), GatherOutcome::Failed(reason) if reason.contains("do not match its digest"));
 }
 
 #[test]
 fn a_corrupt_kept_file_fails_a_round_and_is_fetched_in_the_next() {
     let mut round = Round::second(Bench::new());
     round.corrupt_base(30);
-    assert!(matches!(round.gather(), GatherOutcome::Failed(_)));
+    assert_matches!(round.gather(), GatherOutcome::Failed(_));
     round.finish(4);
 }
 

@@ -1,5 +1,7 @@
 //! Tests that the scrub detects corruption while the worker is running, and reports no false positives.
 
+use std::assert_matches;
+
 use kv_core::{
     checkpoint::{COMPACTION_TRIGGER_FILES, job::CheckpointEvent},
     disk::StateStore,
@@ -23,7 +25,7 @@ fn a_filter_that_misses_a_key_is_detected_and_the_tree_rebuilt() {
     assert!(points::take().of(Point::ScrubPassed) > 0);
     bench.store.hide_random_key(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
     let found = bench.scrub(SLICES);
-    assert!(matches!(found[..], [CheckpointEvent::TreeFailed { .. }]), "once: {found:?}");
+    assert_matches!(found[..], [CheckpointEvent::TreeFailed { .. }], "once: {found:?}");
     let loaded = bench.load(history.index(6), None, None);
     assert_eq!(bench.check(&history, loaded), history.index(6));
 }
@@ -41,7 +43,7 @@ fn a_bit_that_flips_anywhere_in_a_file_is_found() {
             bench.check(&history, loaded);
             bench.disk.flip_bit(path, bit);
             let found = bench.scrub(SLICES);
-            assert!(matches!(&found[..], [CheckpointEvent::TreeFailed { reason, .. }] if reason.contains("set-1")));
+            assert_matches!(&found[..], [CheckpointEvent::TreeFailed { reason, .. }] if reason.contains("set-1"));
         }
     }
 }

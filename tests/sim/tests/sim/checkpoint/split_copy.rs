@@ -1,6 +1,8 @@
 //! Tests the creation of a split child's first checkpoint, on a node that copies the records early, late, or
 //! concurrently with other checkpoints.
 
+use std::assert_matches;
+
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     command::{Action, Command, Condition, Write},
@@ -113,7 +115,7 @@ impl Parent {
                 events = step.events;
             }
         }
-        assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
+        assert_matches!(events[..], [CheckpointEvent::Loaded { .. }], "{events:?}");
 
         let own = self.keys.iter().filter(|key| split_child.arc().contains(ring::position(key.as_bytes())));
         assert_eq!(self.bench.store.range(NEW, b"k", usize::MAX).expect("the tree is there").len(), own.count());
@@ -156,7 +158,7 @@ fn nothing_is_copied_once_the_split_is_settled() {
     parent.checkpoint(&[Command::Settle(split_child.shard())]);
     parent.bench.worker.submit(CheckpointJob::SplitCopy { from: REPLICA, to: NEW, split_child });
     let events = parent.bench.run();
-    assert!(matches!(events[..], [CheckpointEvent::SplitCopyFailed { .. }]), "{events:?}");
+    assert_matches!(events[..], [CheckpointEvent::SplitCopyFailed { .. }], "{events:?}");
 }
 
 #[test]
@@ -199,8 +201,9 @@ fn a_search_for_leftovers_does_not_end_in_a_tree_that_lacks_one() {
     let from = bytes::Bytes::new();
     parent.bench.worker.submit(CheckpointJob::FindLeftovers { shard: SHARD, replica: REPLICA, header, from });
     let events = parent.bench.run();
-    assert!(
-        matches!(events[..], [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::Leftovers { next: Some(_), .. }]),
+    assert_matches!(
+        events[..],
+        [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::Leftovers { next: Some(_), .. }],
         "{events:?}"
     );
 }

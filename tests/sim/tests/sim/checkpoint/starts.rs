@@ -1,6 +1,8 @@
 //! Tests startup from stored key indexes: how much it reads, and that corrupt data is never served, sent to a peer or
 //! compacted before the files are verified.
 
+use std::assert_matches;
+
 use kv_core::{
     checkpoint::{COMPACTION_WIDTH, job::CheckpointEvent},
     disk::StateStore,
@@ -92,9 +94,9 @@ fn corruption_missed_at_startup_is_never_served_or_compacted_and_verification_fi
                 [written, bench.run()].concat()
             };
 
-            assert!(matches!(events.last(), Some(CheckpointEvent::TreeFailed { .. })), "{events:?}");
+            assert_matches!(events.last(), Some(CheckpointEvent::TreeFailed { .. }), "{events:?}");
             assert!(bench.checkpoint_files().contains(&path), "no merge has replaced it");
-            assert!(matches!(bench.load(newest.footer.header.index, None, None), LoadOutcome::Failed(_)));
+            assert_matches!(bench.load(newest.footer.header.index, None, None), LoadOutcome::Failed(_));
             assert!(bench.store.indexed_files().is_empty(), "the next start trusts nothing either");
         }
     }

@@ -1,6 +1,8 @@
 //! Tests that a shard state that is checkpointed and reloaded at arbitrary points ends up equal to a state that was
 //! never interrupted.
 
+use std::assert_matches;
+
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     command::{Action, Command, CommandOutcome, Condition, SessionStamp, Write},
@@ -73,10 +75,7 @@ impl Shard {
         let index = header.index;
         self.bench.worker.submit(CheckpointJob::Write { shard: SHARD, replica: REPLICA, table, header });
         let events = self.bench.run();
-        assert!(
-            matches!(events[..], [CheckpointEvent::Durable { .. }, CheckpointEvent::Inserted { .. }]),
-            "{events:?}"
-        );
+        assert_matches!(events[..], [CheckpointEvent::Durable { .. }, CheckpointEvent::Inserted { .. }], "{events:?}");
         self.state.drop_frozen(index);
         index
     }

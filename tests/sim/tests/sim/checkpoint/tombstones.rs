@@ -1,6 +1,7 @@
 //! Tests which tombstones a minor compaction drops, how it handles a failing key index, and that moves, splits,
 //! snapshots and backups see the same state afterwards.
 
+use std::assert_matches;
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
@@ -205,7 +206,7 @@ fn replicas_with_different_filters_write_identical_files() {
 fn assert_compaction_fails(bench: &mut Bench, history: &History) {
     let files = bench.checkpoint_files();
     let events = bench.run();
-    assert!(matches!(events.last(), Some(CheckpointEvent::TreeFailed { .. })), "{events:?}");
+    assert_matches!(events.last(), Some(CheckpointEvent::TreeFailed { .. }), "{events:?}");
     assert_eq!(bench.checkpoint_files(), files);
     assert_files_match(bench, history);
 }
@@ -278,7 +279,7 @@ fn a_move_catches_up_from_a_compacted_delta() {
     for numbers in [1..=1, 2..=COMPACTED] {
         sender.write(&history, numbers);
         let manifest = offer(&mut sender, STREAM).unwrap();
-        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(1)));
+        assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(1));
         let loaded = receiver.load(manifest.index, Some(install_of(&manifest)), None);
         receiver.check(&history, loaded);
     }
@@ -334,7 +335,7 @@ fn replicas_of_an_older_release_exchange_files_with_current_ones() {
 
         // Both compacted deltas have the same name and state, but only the base can be reused.
         let manifest = offer(&mut sender, STREAM).unwrap();
-        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(2)));
+        assert_matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(2));
         let loaded = receiver.load(manifest.index, Some(install_of(&manifest)), None);
         receiver.check(&history, loaded);
         receiver.write(&history, COMPACTED + 2..=last);

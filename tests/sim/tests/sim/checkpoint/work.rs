@@ -1,5 +1,6 @@
 //! Tests the amount of work that the checkpoint worker does per step, and its behaviour on failing and full disks.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use kv_core::{
@@ -136,11 +137,11 @@ fn a_disk_that_does_not_read_back_what_was_written_stops_the_worker() {
     }
 
     assert!(is_spoiled);
-    assert!(matches!(events[..], [CheckpointEvent::DiskFailed { .. }]), "{events:?}");
+    assert_matches!(events[..], [CheckpointEvent::DiskFailed { .. }], "{events:?}");
     let mut bench = bench.restart();
     let loaded = bench.load(history.index(1), None, None);
     assert_eq!(bench.check(&history, loaded), history.index(1));
-    assert!(matches!(bench.load(LogIndex(1), None, None), LoadOutcome::Loaded(..)));
+    assert_matches!(bench.load(LogIndex(1), None, None), LoadOutcome::Loaded(..));
 }
 
 #[test]
@@ -209,7 +210,7 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
     bench.confirm(&history.points[FILES_MAX - 1].footer);
     assert!(bench.run().is_empty());
     bench.confirm(&history.points[FILES_MAX].footer);
-    assert!(matches!(bench.run()[..], [CheckpointEvent::Confirmed { .. }]));
+    assert_matches!(bench.run()[..], [CheckpointEvent::Confirmed { .. }]);
     assert_eq!(given(&mut bench), Some(history.index(FILES_MAX)));
 }
 

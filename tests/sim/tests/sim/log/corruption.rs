@@ -1,5 +1,7 @@
 //! Tests corruption at every position of a small, fully synced WAL. Recovery must either fail or return all the data.
 
+use std::assert_matches;
+
 use kv_core::log::LogError;
 use kv_sim::sweep;
 
@@ -19,7 +21,7 @@ fn a_segment_of_another_length_is_refused() {
             cut.resize(bytes, 0);
             disk.replace(&path, cut);
             let opened = sample.open(&disk);
-            assert!(matches!(opened, Err(LogError::Corrupt { .. })), "{path} of {bytes} bytes: {opened:?}");
+            assert_matches!(opened, Err(LogError::Corrupt { .. }), "{path} of {bytes} bytes: {opened:?}");
             states += 1;
         }
     }
@@ -46,11 +48,11 @@ fn a_missing_segment_is_noticed() {
         let disk = sample.disk.fork();
         disk.lose_file(&path);
         let opened = sample.open(&disk);
-        assert!(matches!(opened, Err(LogError::Corrupt { .. })), "{path}: {opened:?}");
+        assert_matches!(opened, Err(LogError::Corrupt { .. }), "{path}: {opened:?}");
     }
     let disk = sample.disk.fork();
     disk.paths().iter().for_each(|path| disk.lose_file(path));
-    assert!(matches!(sample.open(&disk), Err(LogError::Corrupt { .. })), "no file at all");
+    assert_matches!(sample.open(&disk), Err(LogError::Corrupt { .. }), "no file at all");
 }
 
 #[test]
@@ -111,7 +113,7 @@ pub(crate) fn zeros_in_the_midst_of_the_log_are_refused() {
                     assert!(!written, "{path}, sector {sector}");
                     assert_eq!(recovered, *sample.recovered(), "{path}, sector {sector}");
                 }
-                Err(error) => assert!(matches!(error, LogError::Corrupt { .. }), "{path}, sector {sector}: {error}"),
+                Err(error) => assert_matches!(error, LogError::Corrupt { .. }, "{path}, sector {sector}: {error}"),
             }
             states += 1;
 
@@ -154,7 +156,7 @@ fn whole_sectors_lost_at_the_very_end_look_torn() {
         match sample.open(&disk) {
             Ok(recovered) => assert_eq!(recovered, whole.1, "from sector {from} on"),
             // The block that released a segment was lost too, but the segment itself is already gone.
-            Err(error) => assert!(matches!(error, LogError::Corrupt { .. }), "from sector {from} on: {error}"),
+            Err(error) => assert_matches!(error, LogError::Corrupt { .. }, "from sector {from} on: {error}"),
         }
     }
 }
@@ -189,7 +191,7 @@ fn segments_that_changed_places_are_refused() {
             let (content_a, content_b) = (disk.content(&segments[a]).unwrap(), disk.content(&segments[b]).unwrap());
             disk.replace(&segments[a], content_b);
             disk.replace(&segments[b], content_a);
-            assert!(matches!(sample.open(&disk), Err(LogError::Corrupt { .. })), "{a} and {b}");
+            assert_matches!(sample.open(&disk), Err(LogError::Corrupt { .. }), "{a} and {b}");
         }
     }
 }

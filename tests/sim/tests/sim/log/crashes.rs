@@ -1,6 +1,8 @@
 //! Tests WAL recovery after crashes at every step, with every subset of the unsynced data, and after two crashes at the
 //! same position.
 
+use std::assert_matches;
+
 use kv_core::log::{
     Log, LogError,
     record::{LogBatch, Record},
@@ -33,7 +35,7 @@ fn after(model: &Model, batch: &LogBatch) -> Model {
 fn append_unsynced(disk: &SimDisk, batch: &LogBatch) {
     let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
     disk.power_off_after(1);
-    assert!(matches!(log.append(batch), Err(LogError::Disk(_))));
+    assert_matches!(log.append(batch), Err(LogError::Disk(_)));
 }
 
 /// Simulates a power loss in which only the unsynced sectors selected by the bitmask `subset` survive.
@@ -185,7 +187,7 @@ fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
                 shorter += u32::from(recovered != model.recovered());
             }
             Err(error) => {
-                assert!(matches!(error, LogError::Corrupt { .. }), "seed {seed}: {error}");
+                assert_matches!(error, LogError::Corrupt { .. }, "seed {seed}: {error}");
                 assert!(lies_from < ends, "seed {seed}: a log on an honest disk is refused: {error}");
                 refused += 1;
             }
@@ -204,8 +206,8 @@ fn data_returned_after_a_failed_sync_survives_a_power_loss() {
         let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
 
         disk.fail_next_sync();
-        assert!(matches!(log.append(&failed), Err(LogError::Disk(_))));
-        assert!(matches!(log.append(&failed), Err(LogError::Refused(_))), "a failed log takes nothing any more");
+        assert_matches!(log.append(&failed), Err(LogError::Disk(_)));
+        assert_matches!(log.append(&failed), Err(LogError::Refused(_)), "a failed log takes nothing any more");
 
         // Kill the process. The block is in the page cache, but not on the disk.
         disk.kill();
@@ -232,7 +234,7 @@ fn a_failed_sync_during_recovery_is_not_trusted() {
     append_unsynced(&disk, &torn);
     crash_keeping(&disk, 0b1010);
     disk.fail_next_sync();
-    assert!(matches!(Log::open(disk.log(), settings(SEGMENT_BYTES)), Err(LogError::Disk(_))));
+    assert_matches!(Log::open(disk.log(), settings(SEGMENT_BYTES)), Err(LogError::Disk(_)));
     disk.kill();
     // The page cache shows zeros, while the disk still holds the torn block. The next block is smaller than the torn
     // one.

@@ -1,6 +1,8 @@
 //! Tests that WAL segments are created, recycled and removed without losing any vote, entry, snapshot install or
 //! tombstone.
 
+use std::assert_matches;
+
 use kv_core::{
     configuration::Configuration,
     log::{
@@ -215,7 +217,7 @@ fn a_batch_that_contradicts_the_log_is_refused_before_it_is_written() {
         world.append(vec![create(1)]);
         world.append(vec![entry(1, 2, 1, 10), entry(1, 3, 1, 10), vote(1, 3, 11, 1)]);
         let result = world.log.append(&batch(records));
-        assert!(matches!(result, Err(LogError::Refused(_))), "{what}: {result:?}");
+        assert_matches!(result, Err(LogError::Refused(_)), "{what}: {result:?}");
         world.reopen();
     }
 }

@@ -33,7 +33,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The manual's delay after each node of a rolling restart.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// Maximum running time of a command. It exceeds every `--wait` in the runbooks.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// Three server processes, which concurrent tasks of one thread can operate and observe.
 pub(crate) struct Cluster {

@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 /// Minimum length of a steady stretch whose growth is checked. In a shorter one, caches are still filling.
-pub(crate) const STRETCH_MIN: Duration = Duration::from_secs(780);
+pub(crate) const STRETCH_MIN: Duration = Duration::from_mins(13);
 /// Number of windows into which a series is cut, including the ignored first one.
 const WINDOWS: usize = 4;
 /// Minimum number of samples in each window.

@@ -48,7 +48,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay between backups under load.
 const BACKUP_INTERVAL: Duration = Duration::from_secs(45);
 /// Maximum time for the workloads of a step to make their final reads, and again to delete their keys.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(180);
+const FINISH_TIMEOUT: Duration = Duration::from_mins(3);
 /// Planned volume of writes, in KiB, from which a run must release WAL segments. A WAL may keep its first 512 MiB.
 const RELEASING_KIB_MIN: u64 = 1 << 20;
 /// Minimum number of WAL segments that a node must release in a run that writes [`RELEASING_KIB_MIN`].

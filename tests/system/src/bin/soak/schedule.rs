@@ -13,9 +13,9 @@ use fastrand::Rng;
 use crate::cluster::NODES;
 
 /// Average length of a spell of load and the following quiet spell in the steady stretch.
-const CYCLE: Duration = Duration::from_secs(300);
+const CYCLE: Duration = Duration::from_mins(5);
 /// Minimum length of a run that has a rolling restart in a quiet spell.
-const QUIET_RESTART_RUN_MIN: Duration = Duration::from_secs(600);
+const QUIET_RESTART_RUN_MIN: Duration = Duration::from_mins(10);
 
 /// An operator's action or a fault. Nodes are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +93,8 @@ fn rolling_restart(random: &mut Rng) -> Event {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -105,7 +107,7 @@ mod tests {
             let steps = || opening.iter().chain(&steady).chain([&closing]);
             assert_eq!(steps().map(|step| step.length.as_secs_f64()).sum::<f64>().round(), secs as f64);
             assert_eq!(steps().filter(|step| matches!(step.event, Some(Event::Replacement { .. }))).count(), 1);
-            assert!(matches!(closing.event, Some(Event::RollingRestart(_))));
+            assert_matches!(closing.event, Some(Event::RollingRestart(_)));
             assert!(steady.iter().all(|step| step.event.is_none()));
             assert!(steady.iter().any(|step| step.is_quiet));
         }

@@ -233,7 +233,7 @@ fn owner_pid(name: &str) -> Option<u32> {
     let rest = name.strip_prefix(PREFIX)?;
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let id = match rest.split_once('-') {
-        Some((id, node)) => is_number(node.strip_suffix(['o', 'i']).unwrap_or(node)).then_some(id)?,
+        Some((id, node)) => is_number(node.trim_suffix(['o', 'i'])).then_some(id)?,
         None => rest.strip_suffix('b')?,
     };
     is_number(id).then(|| id.parse().ok())?

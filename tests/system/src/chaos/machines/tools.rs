@@ -97,7 +97,7 @@ pub(crate) fn run(command: &mut Command) -> Result<(), String> {
 pub(crate) fn capture_output(command: &mut Command) -> Result<String, String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        return Ok(String::from_utf8_lossy_owned(output.stdout));
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     Err(format!("{command:?} failed: {}", stderr.trim()))

@@ -31,7 +31,7 @@ const HEAD_START: Duration = Duration::from_millis(300);
 /// Returns the copies of the application that are running and not paused, in random order. Each is given as its copy
 /// number and the id of its supervisor process.
 fn unpaused_copies(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32)> {
-    let mut copies = world.application.get().map(|application| application.running()).unwrap_or_default();
+    let mut copies = world.application.get().map_or_default(|application| application.running());
     copies.retain(|(copy, _)| !world.paused_copies.borrow().contains(copy));
     random.shuffle(&mut copies);
     copies

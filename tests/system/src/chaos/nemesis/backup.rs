@@ -48,7 +48,7 @@ pub(super) async fn drill(world: &World) -> Result<bool, String> {
 
     let data = tempfile::tempdir_in(&directory).map_err(|error| error.to_string())?;
     let new = LocalCluster::start(&server, data.path(), 5, &["--shards", "5"]).await?;
-    match drill.restore(&new.client(Duration::from_secs(60)).await?, &store).await {
+    match drill.restore(&new.client(Duration::from_mins(1)).await?, &store).await {
         Ok(count) => world.record_until("backup", from, until, &[], format!("{count} transactions are restored")),
         Err(error) => world.record_violation(format!("the drill with backup {} failed: {error}", drill.backup.id)),
     }

@@ -30,7 +30,7 @@ use crate::{
 /// Maximum time for a node with corrupt or missing data to exit after it is started.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for the cluster to become healthy after the corrupted node is restarted.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 /// On average, one in six bit flips targets the WAL, as long as no node is permanently down.
 const LOG_FLIP_ONE_IN: u8 = 6;
 /// Number of attempts to start a node with a corrupt WAL, all of which must fail. Trying again checks that the first
@@ -179,7 +179,7 @@ impl<'a> Victim<'a> {
         };
         let here = status.shards.iter().filter(|shard| shard.replicas.iter().any(is_here));
         let here: Vec<_> = here.map(|shard| shard.shard).collect();
-        let mut keys = self.world.load.borrow().as_ref().map(Load::keys).unwrap_or_default();
+        let mut keys = self.world.load.borrow().as_ref().map_or_default(Load::keys);
         keys.retain(|key| here.contains(&self.world.arcs.borrow().shard_of(key)));
         keys
     }

@@ -49,7 +49,7 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
     }
     world.may_exit.borrow_mut().remove(&taken.node);
 
-    let ended = ended.map_or(String::new(), |status| format!("; it ended with {status}"));
+    let ended = ended.map_or_default(|status| format!("; it ended with {status}"));
     if is_full {
         world.record("disk-full", from, &[taken.node], format!("{free} bytes free{ended}"));
     }

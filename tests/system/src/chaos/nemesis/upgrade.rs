@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// How long the cluster waits after an upgrade before it raises its feature level, to leave time for a rollback.
-const LEVEL_RAISE_DELAY: Duration = Duration::from_secs(60);
+const LEVEL_RAISE_DELAY: Duration = Duration::from_mins(1);
 
 /// Restarts one node with the newer server binary, or occasionally rolls one back to the older binary. Does nothing
 /// once all nodes are upgraded.

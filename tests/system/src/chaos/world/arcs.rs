@@ -46,6 +46,6 @@ impl Arcs {
     /// one.
     pub(crate) fn shard_of(&self, key: &str) -> ShardId {
         let before = self.shards.range(..=ring::position(key.as_bytes()).0).next_back();
-        before.map(|(_, shard)| *shard).unwrap_or_default()
+        before.map_or_default(|(_, shard)| *shard)
     }
 }

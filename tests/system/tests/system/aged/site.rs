@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use crate::programs;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 /// Number of machines that a test may use.
 const MACHINES: usize = 5;
 /// Short ticks shorten the waits for leadership transfers and repairs. The election timeout is a full second, so that a
@@ -199,7 +199,7 @@ impl Site {
         let mut shell = self.shell(line);
         shell.env("KV_ENDPOINTS", self.url()).env("KV_OUTPUT", "table").env("KV_TIMEOUT", "2m");
         let ran = shell.output().unwrap();
-        let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
+        let output = String::from_utf8_lossy_owned([ran.stdout, ran.stderr].concat());
         if ran.status.success() { Ok(output) } else { Err(output) }
     }
 

@@ -19,7 +19,7 @@ use tokio::{
 };
 
 /// Long enough that no call times out on a busy machine.
-const DEADLINE: Duration = Duration::from_secs(60);
+const DEADLINE: Duration = Duration::from_mins(1);
 
 /// An operation and its parameters, as the header of `cases.toml` defines them. Durations are in milliseconds.
 #[derive(Deserialize)]

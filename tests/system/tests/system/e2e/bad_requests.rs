@@ -1,5 +1,6 @@
 //! Tests that invalid requests are rejected with a message that explains why, and have no effect.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::{Client, ErrorKind, Outcome};
@@ -83,7 +84,7 @@ async fn keys_and_values_out_of_bounds() {
 
         // A message that exceeds the size limit is rejected without being read.
         let status = unary.put(raw::put("x", vec![0; 5 * 1024 * 1024])).await.unwrap_err();
-        assert!(matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted), "{status:?}");
+        assert_matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted, "{status:?}");
     }
 
     assert_eq!(client.get("x").await.unwrap(), None);

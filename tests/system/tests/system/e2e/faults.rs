@@ -1,6 +1,7 @@
 //! Tests node and network failures and recovery. No acknowledged write may be lost, and clients should only notice
 //! increased latency.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::{Client, ErrorKind, NodeId, Outcome, ShardStatus};
@@ -124,10 +125,10 @@ async fn without_a_quorum_calls_end_by_their_deadline_and_report_their_outcome()
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
     let error = short_deadline_client.get("hello").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable), "{error:?}");
+    assert_matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable, "{error:?}");
     assert_eq!(error.outcome(), Outcome::NotApplied);
     let error = short_deadline_client.put("hello", "nobody").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable), "{error:?}");
+    assert_matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable, "{error:?}");
     let refused = error.outcome() == Outcome::NotApplied;
     cluster.restart(2).unwrap();
     cluster.restart(3).unwrap();

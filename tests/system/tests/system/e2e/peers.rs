@@ -4,6 +4,7 @@ use kv_proto::v1::{
     self, ConnectionKind, Envelope, PeerBatch, PeerHello, PeerMessage, RaftMessage, RaftMessageType, RefusalReason,
     envelope::Content, peer_client::PeerClient, peer_message::Body,
 };
+use std::assert_matches;
 use std::{collections::BTreeMap, fs, io, net::SocketAddr, path::Path};
 
 use kv_core::{identity::STARTS_PATH, types::NodeId};
@@ -91,7 +92,7 @@ async fn assert_non_peers_rejected(by: Transport) {
     let cluster = cluster(3).await;
     let right = hello(&cluster).await;
     let (welcome, _) = handshake(&cluster, by, right.clone()).await;
-    assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
+    assert_matches!(welcome, Content::Welcome(_));
     for (hello, expected) in [
         (PeerHello { protocol: 99, ..right.clone() }, RefusalReason::Protocol),
         (PeerHello { cluster: vec![9; 16].into(), ..right.clone() }, RefusalReason::WrongCluster),
@@ -138,7 +139,7 @@ async fn assert_bogus_messages_harmless(by: Transport) {
     })
     .await;
     let (welcome, outgoing) = handshake(&cluster, by, hello(&cluster).await).await;
-    assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
+    assert_matches!(welcome, Content::Welcome(_));
     for row in &map.shards {
         let replica_of = |node| row.replicas.iter().find(|place| place.node == node).unwrap().replica;
         let from_two = |kind: RaftMessageType| RaftMessage {

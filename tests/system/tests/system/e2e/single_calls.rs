@@ -1,6 +1,8 @@
 //! Tests unary calls under faults, as a client in any language would see them: which calls are safe to retry, and what
 //! a retry does.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 use kv_proto::{
     status::PUSHBACK,
@@ -72,7 +74,7 @@ async fn a_write_that_may_have_happened_is_never_retried_automatically() {
         match detail.outcome() {
             Outcome::NotApplied => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
             _ => {
-                assert!(matches!(status.code(), Code::Unknown | Code::DeadlineExceeded), "{status:?}");
+                assert_matches!(status.code(), Code::Unknown | Code::DeadlineExceeded, "{status:?}");
                 assert_eq!(pushback(status), Some(-1), "{status:?}");
             }
         }
@@ -190,7 +192,7 @@ async fn a_read_that_allows_no_age_is_answered_by_the_leader() {
     let refused = stream.expect_refusal(shard, 0, Operation::Get(asks.clone())).await;
     assert_eq!((refused.kind(), refused.leader), (ErrorKind::NotOwner, leader));
     let answer = Stream::to(&address(&cluster, leader)).await.ask(shard, 0, Operation::Get(asks)).await;
-    assert!(matches!(answer, result::Result::Get(read) if read.age_ms == Some(0)));
+    assert_matches!(answer, result::Result::Get(read) if read.age_ms == Some(0));
 }
 
 #[tokio::test]
@@ -216,5 +218,5 @@ async fn a_request_forwarded_to_a_hanging_node_is_retried_at_the_next_leader() {
     let written = client.put(with_deadline(put)).await.unwrap().into_inner();
     faults.resume();
     let previous = written.previous.unwrap().state;
-    assert!(matches!(previous, Some(previous::State::Entry(entry)) if entry.value == "world"));
+    assert_matches!(previous, Some(previous::State::Entry(entry)) if entry.value == "world");
 }

@@ -9,7 +9,7 @@ use kv_tests::harness::{self, unhealthy_reason};
 use tokio::time::timeout;
 
 /// Default test timeout. It is far longer than any operation takes, even on a machine that is busy with other tests.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Starts a cluster with the given number of nodes and waits until it is ready.
 pub(crate) async fn cluster(nodes: u64) -> TestCluster {

@@ -59,7 +59,7 @@ fn is_shown_as(line: &str, shown: &str) -> bool {
 /// Ages the cluster of the first three nodes. `ports` are the replacements for [`PORTS`].
 async fn age_cluster(ports: [u16; 12]) -> Result<(), String> {
     let address = |port: &u16| SocketAddr::from(([127, 0, 0, 1], *port));
-    let client = Client::builder().endpoints([address(&ports[0]).to_string()]).deadline(Duration::from_secs(60));
+    let client = Client::builder().endpoints([address(&ports[0]).to_string()]).deadline(Duration::from_mins(1));
     let client = client.connect().await.map_err(|error| error.to_string())?;
     age(&client, &ports[8..11].iter().map(address).collect::<Vec<_>>(), None).await
 }

@@ -16,7 +16,7 @@ use kv_tests::harness::until;
 use tempfile::TempDir;
 
 /// Timeout for each test step. It is far longer than any step takes, even on a busy machine.
-pub(super) const WAIT: Duration = Duration::from_secs(120);
+pub(super) const WAIT: Duration = Duration::from_mins(2);
 
 /// Unpacks the named archive from `tests/system/releases` into a temporary directory.
 pub(super) fn unpack(name: &str) -> TempDir {

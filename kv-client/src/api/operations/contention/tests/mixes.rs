@@ -13,7 +13,7 @@ const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 const NESTED_KEY: &str = "nested";
 
 /// The deadline of every call. Each mix must finish in half of this time.
-const DEADLINE: Duration = Duration::from_secs(60);
+const DEADLINE: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {

@@ -1,5 +1,6 @@
 //! One test for each rule of the queues, including the cases in which a mutex per key would be worse than no queue.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use futures_util::{FutureExt, future::BoxFuture};
@@ -305,9 +306,9 @@ async fn a_writer_that_readers_abort_returns_soon_although_other_calls_queue_beh
         let [front, behind] = &mut writers;
         front.after_write(began, false);
         let first = front.after_abort(&keys);
-        assert!(matches!(behind.after_abort(&keys), Delay::Queue));
+        assert_matches!(behind.after_abort(&keys), Delay::Queue);
         for delay in [first, front.after_abort(&keys)] {
-            assert!(matches!(delay, Delay::Backoff(backoff) if backoff <= millis(250)), "{delay:?}");
+            assert_matches!(delay, Delay::Backoff(backoff) if backoff <= millis(250));
         }
     }
 }

@@ -29,9 +29,9 @@ use kv_common::text;
 
 /// Maximum time between prunes during periodic backups. Pruning lists every file and reads every manifest, so most runs
 /// skip it.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const PRUNE_INTERVAL: Duration = Duration::from_mins(5);
 /// Maximum delay before a failed backup is retried.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_mins(1);
 
 /// The settings shared by all runs of a `kv backup --every` command.
 pub(super) struct PeriodicBackup<'a> {

@@ -117,7 +117,7 @@ impl Options {
              --prefix {} --distribution {distribution} --value-bytes {} {length} --consistency {} --seed {}{}{}{}",
             time(common.timeout),
             100 - put,
-            self.rate.map_or_else(String::new, |rate| format!(" --rate {rate}")),
+            self.rate.map_or_default(|rate| format!(" --rate {rate}")),
             self.out,
             self.connections,
             self.keys,

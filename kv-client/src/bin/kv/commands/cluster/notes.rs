@@ -102,8 +102,7 @@ fn upgrade_note(layout: &Layout) -> Option<String> {
 
     let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
     if layout.level >= Level::MEMBERS.0 {
-        let silent =
-            nodes_with_verb(silent, "does not", "do not").map_or_else(String::new, |silent| format!(" ({silent})"));
+        let silent = nodes_with_verb(silent, "does not", "do not").map_or_default(|silent| format!(" ({silent})"));
         return Some(format!(
             "the cluster works at level {}; it rises to {} a minute after all nodes are upgraded and answer{silent}",
             layout.level,

@@ -94,7 +94,7 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
                 return report(&message, true, output);
             }
 
-            let before = layout.shard(shard).map(Shard::planned_nodes).unwrap_or_default();
+            let before = layout.shard(shard).map_or_default(Shard::planned_nodes);
             let after: Vec<_> = before.iter().map(|node| if *node == from { to } else { *node }).collect();
             if !before.contains(&to) && layout.crowding(&after) > layout.crowding(&before) {
                 eprintln!("this puts more replicas into one zone; the cluster will spread them again");
@@ -149,8 +149,8 @@ fn row(shard: &Shard) -> [String; 8] {
         shard.data_bytes.map_or_else(|| "-".to_owned(), bytes),
         shard.leader.map_or_else(|| "-".to_owned(), |leader| leader.to_string()),
         nodes(shard.nodes()),
-        shard.plan.as_ref().map(|_| nodes(shard.planned_nodes())).unwrap_or_default(),
-        shard.reason.as_ref().map(ToString::to_string).unwrap_or_default(),
+        shard.plan.as_ref().map_or_default(|_| nodes(shard.planned_nodes())),
+        shard.reason.as_ref().map_or_default(ToString::to_string),
     ]
 }
 

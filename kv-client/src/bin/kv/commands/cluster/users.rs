@@ -251,7 +251,7 @@ fn list(list: &UserList, output: &Output) -> Result<(), Exit> {
             shown(name.as_bytes()),
             rights.to_string(),
             limits.collect::<Vec<_>>().join(", "),
-            old_token_until.map(time).unwrap_or_default(),
+            old_token_until.map_or_default(time),
         ]
     });
     output.line(table(["USER", "RIGHTS", "LIMITS", "OLD TOKEN ENDS"], rows.collect()))?;

@@ -13,7 +13,7 @@ pub(super) async fn list(topic: Topic, output: &Output) -> Result<(), Exit> {
         match output.format {
             Format::Table => {
                 let due_in = span(message.due_in.as_secs());
-                let key = message.key.map(|key| format!("key {}  ", shown(&key))).unwrap_or_default();
+                let key = message.key.map_or_default(|key| format!("key {}  ", shown(&key)));
                 text.extend(
                     format!("partition {partition}  due in {due_in}  {key}{}\n", shown(&message.value)).bytes(),
                 );

@@ -217,7 +217,7 @@ async fn create(client: &Client, wanted: &Create, if_absent: bool, output: &Outp
     }
 
     // The topic exists, which is all the user asked for, so a failure to describe it does not fail the command.
-    let differences = topic.describe().await.map(|status| differences(wanted, &status.options)).unwrap_or_default();
+    let differences = topic.describe().await.map_or_default(|status| differences(wanted, &status.options));
     if !differences.is_empty() {
         eprintln!(
             "kv: the topic {} exists with other options, and keeps them: {}",

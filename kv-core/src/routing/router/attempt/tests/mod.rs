@@ -5,6 +5,7 @@ mod failover;
 mod short_deadlines;
 mod zones;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -85,7 +86,7 @@ fn sent_to(decision: &Decision) -> Option<NodeId> {
 fn without_a_map_an_attempt_waits_and_requests_one() {
     let mut router = Router::new();
     let mut attempt = attempt(OperationKind::Read);
-    assert!(matches!(attempt.next(&mut router, LastResult::Nothing, Time(0), 7), Decision::Wait { .. }));
+    assert_matches!(attempt.next(&mut router, LastResult::Nothing, Time(0), 7), Decision::Wait { .. });
     assert!(router.map_wanted());
     assert!(router.route(&key()).is_none());
     router.update_map(&map()).unwrap();
@@ -124,9 +125,7 @@ fn circular_leader_hints_cause_a_backoff() {
         decision = attempt.next(&mut router, LastResult::Refused(&hint), Time(1), 0);
     }
     assert_eq!(asked.len(), 3, "each node once: {asked:?}");
-    assert!(
-        matches!(decision, Decision::Wait { micros } if micros > BACKOFF_MICROS_MIN / 2 && micros <= BACKOFF_MICROS_MIN)
-    );
+    assert_matches!(decision, Decision::Wait { micros } if micros > BACKOFF_MICROS_MIN / 2 && micros <= BACKOFF_MICROS_MIN);
 }
 
 #[test]
@@ -139,9 +138,9 @@ fn a_newer_row_in_an_error_is_adopted() {
     fresh.replicas.rotate_left(1);
     let stale = Error::not_applied(ErrorKind::StaleEpoch, "moved").with(|detail| detail.row = Some(fresh.clone()));
     let decision = attempt.next(&mut router, LastResult::Refused(&stale), Time(1), 0);
-    assert!(matches!(decision, Decision::Send { node, epoch, .. } if node == nodes()[1] && epoch == fresh.epoch));
+    assert_matches!(decision, Decision::Send { node, epoch, .. } if node == nodes()[1] && epoch == fresh.epoch);
     // The same row again provides no new information, so a new map is needed.
-    assert!(matches!(attempt.next(&mut router, LastResult::Refused(&stale), Time(2), 0), Decision::Wait { .. }));
+    assert_matches!(attempt.next(&mut router, LastResult::Refused(&stale), Time(2), 0), Decision::Wait { .. });
     assert!(router.map_wanted());
 }
 
@@ -230,7 +229,7 @@ fn a_write_without_a_session_is_retried_only_if_it_had_no_effect() {
     let mut router = router();
     let mut write = attempt(OperationKind::Write);
     let decision = write.next(&mut router, LastResult::Nothing, Time(0), 0);
-    assert!(matches!(decision, Decision::Send { answer_micros_max, .. } if answer_micros_max == DEADLINE.0));
+    assert_matches!(decision, Decision::Send { answer_micros_max, .. } if answer_micros_max == DEADLINE.0);
     assert!(sent_to(&write.next(&mut router, LastResult::Refused(&not_leader()), Time(1), 0)).is_some());
     assert!(sent_to(&write.next(&mut router, LastResult::NodeDown, Time(2), 0)).is_some());
     let Decision::GiveUp(error) = write.next(&mut router, LastResult::ConnectionLost, Time(3), 0) else { panic!() };
@@ -314,10 +313,7 @@ fn a_requested_retry_delay_is_honoured_or_its_error_is_returned() {
     let _ = first.next(&mut router, LastResult::Nothing, Time(0), 0);
     let overloaded = Error::overloaded("full", 1_000);
     let decision = first.next(&mut router, LastResult::Refused(&overloaded), Time(0), u64::MAX);
-    assert!(
-        matches!(decision, Decision::Wait { micros } if (SECOND..=SECOND * 5 / 4).contains(&micros)),
-        "{decision:?}"
-    );
+    assert_matches!(decision, Decision::Wait { micros } if (SECOND..=SECOND * 5 / 4).contains(&micros));
     let _ = first.next(&mut router, LastResult::Nothing, Time(4 * SECOND + 1), 0);
     let decision = first.next(&mut router, LastResult::Refused(&overloaded), Time(4 * SECOND + 1), 0);
     assert_eq!(decision, Decision::GiveUp(overloaded), "the wait would pass the deadline");

@@ -1,5 +1,7 @@
 //! Tests that one caller's choices, especially a short deadline, don't affect how other operations are routed.
 
+use std::assert_matches;
+
 use super::*;
 
 /// A timeout of 50 microseconds, which is too short for any node to respond.
@@ -11,7 +13,7 @@ fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<N
     let mut read = Attempt::new(OperationKind::Read, (&key()).into(), at.plus_micros(SHORT));
     let asked = sent_to(&read.next(router, LastResult::Nothing, at, u64::MAX));
     let decision = read.next(router, last, at.plus_micros(SHORT), u64::MAX);
-    assert!(matches!(decision, Decision::GiveUp(_)), "{decision:?}");
+    assert_matches!(decision, Decision::GiveUp(_));
     asked
 }
 

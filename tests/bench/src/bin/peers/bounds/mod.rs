@@ -39,7 +39,7 @@ pub(crate) use transactions::contention::{Contender, Figures};
 /// Size of each value, in bytes.
 const VALUE_BYTES: usize = 100;
 /// Timeout for a response, a watch event or cluster startup. The run fails if it expires.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 /// The context for one benchmark run against one system.
 struct Run<'a> {

@@ -66,7 +66,7 @@ impl Row {
 
     /// Formats `values` as their median, followed by their range if there are several.
     fn cell(&self, values: &[f64]) -> String {
-        let at = |share| quantile(values, share).map(|value| number(value, self.digits)).unwrap_or_default();
+        let at = |share| quantile(values, share).map_or_default(|value| number(value, self.digits));
         if values.len() > 1 { format!("{} ({} to {})", at(0.5), at(0.0), at(1.0)) } else { at(0.5) }
     }
 

@@ -21,7 +21,7 @@ use crate::drivers::Driver;
 
 pub(super) const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
 /// Timeout for a new cluster to finish rebalancing its replicas and leaders.
-const SETTLE_WAIT: Duration = Duration::from_secs(180);
+const SETTLE_WAIT: Duration = Duration::from_mins(3);
 /// Number of concurrent benchmark tasks that share one kv client. This equals the client's limit on in-flight
 /// operations to a single node, so that the limit isn't exceeded even if one node leads every shard.
 const CALLERS_OF_A_CLIENT: u32 = 1_024;

@@ -234,6 +234,6 @@ pub(crate) fn version_of(kind: Kind, args: &Args) -> Result<String, String> {
 fn version(program: &str, package: &str) -> Result<String, String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.map_err(|error| format!("{program} can't be run ({error}): it comes with {package}"))?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = String::from_utf8_lossy_owned(output.stdout);
     Ok(text.lines().next().unwrap_or("of an unknown version").to_owned())
 }

@@ -190,7 +190,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     let start = |kind| System::start(kind, args.server.clone(), &[], data.path());
     let kv = start(Kind::Kv).await?;
     let redis = start(Kind::Valkey).await?;
-    let client = Client::builder().endpoints(kv.addresses.clone()).deadline(Duration::from_secs(60)).connect().await?;
+    let client = Client::builder().endpoints(kv.addresses.clone()).deadline(Duration::from_mins(1)).connect().await?;
     let topic = client.topic("bench");
     topic.create(TopicOptions::queue()).await?;
 

@@ -15,7 +15,7 @@ use kv_client::{
 use super::{BATCH, Queue, ROUND, Result, cost, median, take, value};
 use crate::systems::System;
 
-const DAY: Duration = Duration::from_secs(24 * 3_600);
+const DAY: Duration = Duration::from_hours(24);
 /// Number of concurrent tasks that fill a topic with messages. Each task uses maximum-size batches, so the number must
 /// be low enough to stay below the limit on unacknowledged deliveries.
 const FILLERS: usize = 4;

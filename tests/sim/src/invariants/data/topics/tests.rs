@@ -1,6 +1,8 @@
 //! Tests that the topic checker rejects incorrect histories of a queue with the consumer groups `a` and `b`. The core's
 //! logic produces the correct steps, and each test tampers with the last one.
 
+use std::assert_matches;
+
 use kv_core::{
     topic::{
         Claimed, ExpiredKey, Limits, Moment, Plan, PlannedWrite, Publication, Publishing, Settlement, Slot,
@@ -359,9 +361,7 @@ fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
 fn a_retry_from_before_a_rewind_may_return_in_the_command_that_postpones_its_message() {
     let claim_all = || TopicAction::Claim { group: name("a"), count: 128, visibility: Ttl::clamped(1_000) };
     let is_delivered = |plan: &mut Plan| {
-        assert!(
-            matches!(&plan.result, Ok(TopicResult::Claimed(claimed)) if claimed.deliveries.contains(&(FIRST_OVERFLOW_OFFSET, 2)))
-        );
+        assert_matches!(&plan.result, Ok(TopicResult::Claimed(claimed)) if claimed.deliveries.contains(&(FIRST_OVERFLOW_OFFSET, 2)));
     };
     let mut fixture = postponed_after_a_rewind(true);
     assert_eq!(fixture.forge(claim_all(), is_delivered), Ok(()));

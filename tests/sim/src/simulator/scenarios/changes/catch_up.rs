@@ -68,7 +68,7 @@ pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
         }
     });
     stage.world.shorten_values();
-    streams(stage.world, receiver).is_ok_and(|streams| streams > 1).then_some(()).ok_or("a further stream is needed")
+    streams(stage.world, receiver).is_ok_and(|streams| streams > 1).ok_or("a further stream is needed")
 }
 
 /// Moves a replica under such heavy writes that the destination needs a second Raft snapshot. Cuts the destination's

@@ -100,7 +100,7 @@ fn upgrade_with_a_hold(stage: &mut ScenarioDriver) -> StepResult {
     hold_level(stage.world, true);
 
     stage.run_for(4 * SECOND);
-    (stage.world.observer.level(SHARD) == Some(Level::THIRD)).then_some(()).ok_or("the shard stays at level 3")
+    (stage.world.observer.level(SHARD) == Some(Level::THIRD)).ok_or("the shard stays at level 3")
 }
 
 fn hold_level(world: &mut World, is_held: bool) {

@@ -293,5 +293,5 @@ fn dispute(stage: &mut ScenarioDriver, a: usize, b: usize) -> StepResult {
             && stage.world.alter(b, SHARD, random.u64(..))
             && stage.within(3 * SECOND, is_disputed)
     });
-    differs.then_some(()).ok_or("the states are disputed")
+    differs.ok_or("the states are disputed")
 }

@@ -63,7 +63,7 @@ fn repair(stage: &mut ScenarioDriver, values: usize) -> StepResult {
     let is_replaced = |world: &World| {
         world.membership.map.row(SHARD).is_some_and(|row| !row.nodes().contains(&NodeId(lost as u64 + 1)))
     };
-    stage.within(90 * SECOND, is_replaced).then_some(()).ok_or("the replica is replaced")?;
+    stage.within(90 * SECOND, is_replaced).ok_or("the replica is replaced")?;
 
     let rate = stage.world.plan.settings.move_bytes_per_second;
     if let Err(what) = stage.world.observer.repair_rate.check(SHARD, rate) {

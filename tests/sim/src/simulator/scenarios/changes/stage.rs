@@ -76,7 +76,7 @@ impl<'a> ScenarioDriver<'a> {
 
     /// Runs the simulation until `condition` holds. On timeout, returns `description` as the error.
     pub(crate) fn until(&mut self, description: &'static str, condition: impl Fn(&World) -> bool) -> StepResult {
-        self.within(WAIT_MICROS_MAX, condition).then_some(()).ok_or(description)
+        self.within(WAIT_MICROS_MAX, condition).ok_or(description)
     }
 
     /// Runs the simulation until `condition` holds, for at most `micros` microseconds. Returns false on timeout or if

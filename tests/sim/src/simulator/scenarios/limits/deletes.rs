@@ -45,7 +45,7 @@ pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
 
     let before = stored_bytes(stage.world);
     let written = stage.world.plan.replication * (VALUES * LARGE_VALUE_BYTES) as u64;
-    (written / 8..written / 2).contains(&before).then_some(()).ok_or("the values are in compressed files")?;
+    (written / 8..written / 2).contains(&before).ok_or("the values are in compressed files")?;
 
     for number in 0..VALUES {
         write(stage, key(0, number), Action::Delete)?;
@@ -76,7 +76,7 @@ pub(crate) fn bulk_load(stage: &mut ScenarioDriver) -> StepResult {
     }
 
     let written = stage.world.plan.replication * (VALUES * LARGE_VALUE_BYTES) as u64;
-    (stored_bytes(stage.world) > written / 3).then_some(()).ok_or("the last values are in raw files")?;
+    (stored_bytes(stage.world) > written / 3).ok_or("the last values are in raw files")?;
 
     stage.run_for(100 * SECOND);
     let stored = stored_bytes(stage.world);
@@ -131,7 +131,7 @@ pub(crate) fn full_disk(stage: &mut ScenarioDriver) -> StepResult {
         values += usize::from(is_taken);
         refusals = if is_taken { 0 } else { refusals + 1 };
     }
-    ((values * LARGE_VALUE_BYTES) as u64 > DISK_BYTES / 3).then_some(()).ok_or("values take a third of the disk")?;
+    ((values * LARGE_VALUE_BYTES) as u64 > DISK_BYTES / 3).ok_or("values take a third of the disk")?;
 
     let deletes = values * 2 / 5;
     let deleted = (0..deletes).filter(|number| is_written(stage, *number, Action::Delete)).count();

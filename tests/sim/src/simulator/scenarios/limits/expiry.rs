@@ -221,7 +221,7 @@ pub(crate) fn mass_expiry(stage: &mut ScenarioDriver) -> StepResult {
     if let Some(count) = counts.values().find(|count: &&usize| **count > KEYS_PER_EXPIRY_MAX) {
         stage.world.fail("the work of a turn is bounded", format!("{count} keys have expired at once"));
     }
-    (counts.values().sum::<usize>() == TAGS * KEYS_PER_TAG).then_some(()).ok_or("all keys have expired")
+    (counts.values().sum::<usize>() == TAGS * KEYS_PER_TAG).ok_or("all keys have expired")
 }
 
 pub(crate) fn slow_syncs(plan: &mut Plan) {

@@ -92,7 +92,7 @@ pub(super) fn small_puts(stage: &mut ScenarioDriver) -> StepResult {
     if written_late < CALLERS / 2 {
         stage.world.fail("long puts go on", format!("only {written_late} were written once the room was scarce"));
     }
-    (refused > 0).then_some(()).ok_or("long puts are refused")
+    (refused > 0).ok_or("long puts are refused")
 }
 
 /// Configures a spare node and a failure detection interval of one second. Also makes replica moves so slow that the
@@ -120,14 +120,14 @@ pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
         stage.run_for(STEP_MICROS);
     }
 
-    let nodes = |world: &World| world.membership.map.row(SHARD).map(ShardRow::nodes).unwrap_or_default();
+    let nodes = |world: &World| world.membership.map.row(SHARD).map_or_default(ShardRow::nodes);
     let before = nodes(stage.world);
     let sender = NodeId(leader(stage)? as u64 + 1);
     let lost = *before.iter().rfind(|node| **node != sender).ok_or("the shard has a follower")?;
     let spare = (1..=4).map(NodeId).find(|node| !before.contains(node)).ok_or("a node is spare")?;
     stage.world.stop(lost.0 as usize - 1, true, "crashed");
     let streams = |world: &World| world.observer.bases.streams(SHARD, spare);
-    stage.within(90 * SECOND, |world| streams(world) != Ok(0)).then_some(()).ok_or("the replacement begins")?;
+    stage.within(90 * SECOND, |world| streams(world) != Ok(0)).ok_or("the replacement begins")?;
 
     let bytes_per_second = stage.world.plan.settings.move_bytes_per_second * rng.u64(1..=6);
     let is_replaced = |world: &World| nodes(world).contains(&spare);
@@ -149,7 +149,7 @@ pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
     if let Err(what) = streams(stage.world) {
         stage.world.fail(base_sent_once::NAME, what);
     }
-    (streams(stage.world) != Ok(1)).then_some(()).ok_or("a further round is needed")
+    (streams(stage.world) != Ok(1)).ok_or("a further round is needed")
 }
 
 /// Sends a put with a random value of `bytes` bytes directly to the shard's leader, without retries.

@@ -56,5 +56,5 @@ pub(crate) fn deleted_keys(stage: &mut ScenarioDriver) -> StepResult {
             world.fail("the work of a turn is bounded", format!("a turn has read {bytes} bytes of the key index"));
         }
     }
-    (all_bytes >= DELETED.len() * VALUE_BYTES).then_some(()).ok_or("the scan passes the deleted keys")
+    (all_bytes >= DELETED.len() * VALUE_BYTES).ok_or("the scan passes the deleted keys")
 }

@@ -184,7 +184,7 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResu
     let mut refusals = 0;
     while refusals < 20 {
         let left_micros = due.saturating_sub(stage.world.now);
-        (left_micros > SECOND && stage.world.failure.is_none()).then_some(()).ok_or("the disk is full in time")?;
+        (left_micros > SECOND && stage.world.failure.is_none()).ok_or("the disk is full in time")?;
         let message = large_value(&mut rng, LARGE_VALUE_BYTES);
         refusals = if publish(stage, &partition, vec![message], left_micros) { 0 } else { refusals + 1 };
     }

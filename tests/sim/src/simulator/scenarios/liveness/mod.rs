@@ -315,7 +315,7 @@ impl World {
 
     /// Adds a step of the run to both its trace and its timeline.
     fn announce(&mut self, node: Option<usize>, what: &str) {
-        let subject = node.map_or_else(String::new, |node| format!("n{} ", node + 1));
+        let subject = node.map_or_default(|node| format!("n{} ", node + 1));
         self.trace.log(self.now, || format!("LIVENESS {subject}{what}"));
         self.trace.mark(self.now, node, || what.to_owned());
     }

@@ -265,7 +265,7 @@ impl World {
                         self.check_one_record();
                         let bootstrapper =
                             self.machines[node].member.as_mut().and_then(|member| member.bootstrapper.as_mut());
-                        outputs.extend(bootstrapper.map(Bootstrapper::persisted).unwrap_or_default());
+                        outputs.extend(bootstrapper.map_or_default(Bootstrapper::persisted));
                     }
                     BootstrapOutput::Bootstrapped(record) => self.finish_bootstrap(node, record),
                     BootstrapOutput::Waiting(reason) => {

@@ -408,7 +408,7 @@ impl World {
 
         match (&answer, &open.operation) {
             (Answer::Got { entry, .. }, Operation::Get { key, .. }) => {
-                let revision = entry.as_ref().map(|entry| entry.revision).unwrap_or_default();
+                let revision = entry.as_ref().map_or_default(|entry| entry.revision);
                 here.workload.record_revision(key, revision);
             }
             (Answer::Written { revision, .. }, Operation::Write { write, .. }) => {
@@ -494,7 +494,7 @@ impl World {
 impl Client {
     /// Describes the client's oldest open operation, for use in failure messages.
     pub(crate) fn first_open(&self) -> String {
-        self.open.values().next().map_or_else(String::new, |open| format!("{:?}", open.operation))
+        self.open.values().next().map_or_default(|open| format!("{:?}", open.operation))
     }
 
     pub(crate) fn add(&mut self, open: PendingOperation) -> u64 {

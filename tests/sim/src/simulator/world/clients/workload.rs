@@ -101,7 +101,7 @@ impl Keys {
         let shard_of = |key: &Key| {
             let at = position(key.as_bytes());
             let row = map.shards.iter().find(|row| row.arc.is_some_and(|arc| arc.contains(at)));
-            row.map(|row| row.shard).unwrap_or_default()
+            row.map_or_default(|row| row.shard)
         };
         self.all().iter().map(|key| (Name::of(key.as_bytes()), shard_of(key))).collect()
     }

@@ -122,6 +122,8 @@ impl Mute {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -139,8 +141,6 @@ mod tests {
         assert!((4_700..5_300).contains(&lost), "{lost} {twice}");
         assert!((4_700..5_300).contains(&twice), "{lost} {twice}");
         let minutes = Disturbances { minutes_ppm: 1_000_000, ..Disturbances::default() };
-        assert!(
-            matches!(minutes.draw_effect(&mut rng), DisturbanceEffect::Delayed(micros) if micros >= MINUTES_MICROS_MIN)
-        );
+        assert_matches!(minutes.draw_effect(&mut rng), DisturbanceEffect::Delayed(micros) if micros >= MINUTES_MICROS_MIN);
     }
 }

@@ -259,6 +259,8 @@ pub(crate) struct Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::simulator::plan::Options;
 
@@ -267,8 +269,8 @@ mod tests {
         let mut network = Network::new(&Plan::draw(1, Options { light: true, ..Options::default() }));
         network.cut(0, 1);
         network.cut(0, 1);
-        assert!(matches!(network.send(0, 0, 1, 0), Delivery::Lost(Some(_))));
-        assert!(matches!(network.send(0, 1, 0, 0), Delivery::Arrives(_, None)));
+        assert_matches!(network.send(0, 0, 1, 0), Delivery::Lost(Some(_)));
+        assert_matches!(network.send(0, 1, 0, 0), Delivery::Arrives(_, None));
         network.uncut(0, 1);
         assert!(!network.is_open(0, 1));
         network.uncut(0, 1);

@@ -126,7 +126,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
         bytes: file.len() as u64,
         hash: file.last_chunk().map_or(0, |hash| u128::from_le_bytes(*hash)),
     };
-    let newest = files.last().and_then(|(_, file)| footer(file)).map(|(_, footer)| footer).unwrap_or_default();
+    let newest = files.last().and_then(|(_, file)| footer(file)).map_or_default(|(_, footer)| footer);
     let manifest = Manifest {
         files: files.iter().map(described).collect(),
         index: newest.header.index,

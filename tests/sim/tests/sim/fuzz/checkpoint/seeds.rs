@@ -1,6 +1,7 @@
 //! Seed inputs for fuzzing checkpoint files: files written by a real worker, and forged files with a single compressed
 //! block.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use kv_core::{
@@ -79,7 +80,7 @@ fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
     let replica = REPLICA;
     let initial = Some(header(1, Level::FIRST));
     worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial });
-    assert!(matches!(run(&mut worker)[..], [CheckpointEvent::Loaded { .. }]));
+    assert_matches!(run(&mut worker)[..], [CheckpointEvent::Loaded { .. }]);
 
     let session = [&9_u64.to_le_bytes()[..], &1_u32.to_le_bytes(), &0_u64.to_le_bytes(), &0_u32.to_le_bytes()].concat();
     let mut chains = Vec::new();
@@ -94,7 +95,7 @@ fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
 
         let header = header(10 * number, level);
         worker.submit(CheckpointJob::Write { shard, replica, table: Arc::new(table), header });
-        assert!(matches!(run(&mut worker)[..], [CheckpointEvent::Durable { .. }, CheckpointEvent::Inserted { .. }]));
+        assert_matches!(run(&mut worker)[..], [CheckpointEvent::Durable { .. }, CheckpointEvent::Inserted { .. }]);
 
         // Sorting by name puts the base before the deltas.
         chains.push(files.0.borrow().values().cloned().collect());

@@ -7,6 +7,7 @@
 //! A forged index may hide records, but it must not make the load fail or make a read return a record that is in no
 //! file.
 
+use std::assert_matches;
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
@@ -103,7 +104,7 @@ impl Chain {
             let replica = REPLICA;
             worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial: None });
             let events = run(&mut worker);
-            assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
+            assert_matches!(events[..], [CheckpointEvent::Loaded { .. }], "{events:?}");
             [look_up(&store), scan(&store, false), scan(&store, true)]
         });
 

@@ -234,6 +234,6 @@ fn has_misplaced_entries(append: &RaftMessage) -> bool {
     let places = [(append.index, append.log_term)].into_iter();
     let places: Vec<_> = places.chain(append.entries.iter().map(|entry| (entry.index, entry.term))).collect();
     append.log_term == Term(0)
-        || places.windows(2).any(|two| two[1].0.0 != two[0].0.0 + 1 || two[1].1 < two[0].1)
+        || places.array_windows().any(|[a, b]| b.0.0 != a.0.0 + 1 || b.1 < a.1)
         || append.entries.iter().any(|entry| entry.term > append.term || entry.kind != EntryKind::Commands)
 }

@@ -217,7 +217,7 @@ impl Hooks for Wiretap {
             round: self.asked.get(&node.id()).copied(),
             probes: self.fresh_probes.remove(&node.id()).unwrap_or_default(),
         };
-        let lies = self.map.map(|map| plain::lies(node, map, asked, inputs)).unwrap_or_default();
+        let lies = self.map.map_or_default(|map| plain::lies(node, map, asked, inputs));
         node.turn(now, inputs, outputs);
         self.plain_lies += plain::check(node, &lies, outputs);
         *inputs = rest;
@@ -248,7 +248,7 @@ impl Wiretap {
     /// Returns a replica's initial state header, modified to have the given log index and term.
     fn header(&self, replica: ReplicaId, index: LogIndex, term: Term) -> StateHeader {
         let mut header = self.initial.get(&replica).cloned().unwrap_or_default();
-        let configuration = header.configurations.pop().map_or_else(Configuration::default, |(_, last)| last);
+        let configuration = header.configurations.pop().map_or_default(|(_, last)| last);
         header.configurations = vec![(index, configuration)];
         StateHeader { index, term, ..header }
     }

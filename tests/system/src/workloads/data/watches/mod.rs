@@ -32,7 +32,7 @@ const READING_MILLIS: std::ops::Range<u64> = 100..3_000;
 /// Maximum time that a watcher waits before it restarts its watch from a resume token, in milliseconds.
 const AWAY_MILLIS_MAX: u64 = 1_000;
 /// Maximum time for a watcher to catch up with the final scan.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The entries returned by the scan at the end of the run. The cell is empty until that scan completes.
 type FinalScan = Arc<OnceLock<Vec<Version>>>;

@@ -319,6 +319,8 @@ async fn receive<T>(channel: &mut mpsc::Receiver<T>, taken: &mut Vec<T>) -> Opti
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use futures_util::FutureExt;
     use kv_client::{
@@ -353,9 +355,9 @@ mod tests {
         kv.fail(Failure::new(ErrorKind::Unavailable).puts().key("c"));
         let (next_line, stopped) = import(&client, &keys, 1).await;
         assert_eq!(next_line, 5, "{next_line} {stopped:?}");
-        assert!(matches!(stopped, Err(StopReason::Failed(_))), "{next_line} {stopped:?}");
+        assert_matches!(stopped, Err(StopReason::Failed(_)), "{next_line} {stopped:?}");
         assert_eq!(client.get("c").await.unwrap(), None, "no later line of the key overtakes it");
-        assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(_))));
+        assert_matches!(import(&client, &keys, next_line).await, (12, Ok(_)));
         let values: Vec<_> = client.scan_prefix("").await.unwrap().into_iter().map(|entry| entry.value).collect();
         assert_eq!(values, ["7", "3", "11", "9"]);
     }

@@ -242,7 +242,7 @@ fn in_proc(id: u32) -> Option<Process> {
 
 fn by_ps() -> BTreeMap<u32, Process> {
     let listed = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "stat=", "-o", "lstart="]).output();
-    let listed = listed.map(|output| output.stdout).unwrap_or_default();
+    let listed = listed.map_or_default(|output| output.stdout);
     let parse = |line: &str| {
         let mut fields = line.split_whitespace();
         let id = fields.next()?.parse().ok()?;
