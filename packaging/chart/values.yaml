@@ -39,7 +39,7 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 2Gi}
 
-# Further settings, as in [{name: KV_READ_LEASE, value: "true"}].
+# Further settings, as in [{name: KV_READ_LEASE, value: "true"}]. An entry replaces the chart's variable of the same name.
 env: []
 
 stop:

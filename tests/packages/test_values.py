@@ -87,6 +87,17 @@ def test_numbers_keep_their_digits() -> None:
     assert f": {digits}" not in json.dumps(objects)
 
 
+def test_env_replaces_a_variable_of_the_chart() -> None:
+    def entries(values: Json) -> list[Json]:
+        return list(container(render({"clusterId": "5d1c", "ipv6": True} | values)["StatefulSet/kv"])["env"])
+
+    pod_name, *own = entries({})
+    overrides = [{"name": entry["name"], "value": "mine"} for entry in own]
+    assert entries({"env": overrides}) == [pod_name, *overrides]
+    assert entries({"env": overrides[:1]}) == [pod_name, *own[1:], overrides[0]]
+    assert "remove POD from env" in refusal({"env": [pod_name]})
+
+
 @pytest.mark.parametrize(
     "values", [{"clusterId": int("12" * 16)}, {"backup": BUCKET | {"restoreOptions": ["--at", int("98" * 8)]}}]
 )

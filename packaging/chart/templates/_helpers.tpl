@@ -23,6 +23,36 @@ app.kubernetes.io/component: node
 {{- if .Values.tls.enabled }}?tls=/etc/kv/user/ca.crt&cert=/etc/kv/user/tls.crt&key=/etc/kv/user/tls.key{{ end }}
 {{- end }}
 
+{{/* The variables that the chart sets for a node, unless `env` overrides them. */}}
+{{- define "kv.nodeVariables" -}}
+{{- $host := printf "$(POD).%s" (include "kv.domain" .) }}
+- name: POD
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+- name: KV_ZONE
+  valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+- {name: KV_PEERS, value: {{ include "kv.founders" (dict "root" . "port" 7201) | quote }}}
+- {name: KV_PEER, value: "{{ $host }}:7201"}
+- {name: KV_CLIENT_ADDRESS, value: "{{ $host }}:7101"}
+- {name: KV_MEMBERS, value: {{ include "kv.quoted" .Values.members }}}
+- {name: KV_STOP_DELAY_MS, value: "{{ mul .Values.stop.delaySeconds 1000 }}"}
+- {name: KV_ENDPOINTS, value: {{ include "kv.endpoints" . | quote }}}
+{{- with .Values.clusterId }}
+- {name: KV_CLUSTER_ID, value: {{ include "kv.quoted" . }}}
+{{- end }}
+{{- if .Values.ipv6 }}
+- {name: KV_CLIENT, value: "[::]:7101"}
+- {name: KV_PEER_LISTEN, value: "[::]:7201"}
+- {name: KV_HTTP, value: "[::]:7301"}
+{{- end }}
+{{- if .Values.tls.enabled }}
+- {name: KV_TLS_CA, value: /etc/kv/node/ca.crt}
+- {name: KV_TLS_CERT, value: /etc/kv/node/tls.crt}
+- {name: KV_TLS_KEY, value: /etc/kv/node/tls.key}
+{{- else }}
+- {name: KV_INSECURE, value: "true"}
+{{- end }}
+{{- end }}
+
 {{/* Kubernetes allows a CronJob 52 characters. The hash parts releases whose names begin alike. */}}
 {{- define "kv.cronJobName" -}}
 {{- $name := printf "%s-%s" .release .command }}

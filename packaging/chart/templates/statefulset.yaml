@@ -1,6 +1,9 @@
 {{- if lt (int .Values.replicas) 3 }}{{ fail "replicas must be at least 3: the first three pods found the cluster" }}{{ end }}
 {{- include "kv.checkReleaseName" . }}
-{{- $host := printf "$(POD).%s" (include "kv.domain" .) }}
+{{- /* Server-side apply, which Helm 4 uses, rejects a variable that is listed twice. */}}
+{{- $overridden := list }}
+{{- range .Values.env }}{{ $overridden = append $overridden .name }}{{ end }}
+{{- if has "POD" $overridden }}{{ fail "remove POD from env: the chart sets it to the pod's name, from which it derives the node's addresses" }}{{ end }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -43,30 +46,10 @@ spec:
           {{- include "kv.container" . | nindent 10 }}
           command: [kv-server, serve]
           env:
-            - name: POD
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: KV_ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - {name: KV_PEERS, value: {{ include "kv.founders" (dict "root" . "port" 7201) | quote }}}
-            - {name: KV_PEER, value: "{{ $host }}:7201"}
-            - {name: KV_CLIENT_ADDRESS, value: "{{ $host }}:7101"}
-            - {name: KV_MEMBERS, value: {{ include "kv.quoted" .Values.members }}}
-            - {name: KV_STOP_DELAY_MS, value: "{{ mul .Values.stop.delaySeconds 1000 }}"}
-            - {name: KV_ENDPOINTS, value: {{ include "kv.endpoints" . | quote }}}
-            {{- with .Values.clusterId }}
-            - {name: KV_CLUSTER_ID, value: {{ include "kv.quoted" . }}}
+            {{- range include "kv.nodeVariables" . | fromYamlArray }}
+            {{- if not (has .name $overridden) }}
+            - {{ toJson . }}
             {{- end }}
-            {{- if .Values.ipv6 }}
-            - {name: KV_CLIENT, value: "[::]:7101"}
-            - {name: KV_PEER_LISTEN, value: "[::]:7201"}
-            - {name: KV_HTTP, value: "[::]:7301"}
-            {{- end }}
-            {{- if .Values.tls.enabled }}
-            - {name: KV_TLS_CA, value: /etc/kv/node/ca.crt}
-            - {name: KV_TLS_CERT, value: /etc/kv/node/tls.crt}
-            - {name: KV_TLS_KEY, value: /etc/kv/node/tls.key}
-            {{- else }}
-            - {name: KV_INSECURE, value: "true"}
             {{- end }}
             {{- range .Values.env }}
             - {{ include "kv.variable" . }}
