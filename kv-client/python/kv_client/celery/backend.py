@@ -42,7 +42,9 @@ class Backend(KeyValueStoreBackend):
     """
 
     supports_autoexpire = True
+    supports_failure_expires = True
     supports_native_join = True
+    supports_result_compression = True
     # Celery's counter would count a redelivered chord part twice. `Chords` counts it only once.
     implements_incr = False
 
@@ -53,6 +55,8 @@ class Backend(KeyValueStoreBackend):
         check_backend_options(url or "", own_options)
         namespace = namespace_of({**self.app.conf.broker_transport_options, **own_options})
 
+        failure_expires = self.app.conf.get("result_failure_expires")
+        self._failure_expires = None if failure_expires is None else self.prepare_expires(failure_expires)
         self._prefix = f"{namespace}/results/".encode()
         self.chords = Chords(self, f"{namespace}/results/chords/")
 
@@ -85,14 +89,22 @@ class Backend(KeyValueStoreBackend):
             entries = self._kv.get_many(stored)
         return [None if entry is None else entry.value for entry in entries]
 
-    def set(self, key: bytes, value: bytes | str) -> None:
+    def _set_with_state(self, key: bytes, value: bytes | str, state: str) -> None:
+        if state == states.FAILURE and self._failure_expires is not None:
+            self.set(key, value, expires=self._failure_expires)
+        else:
+            self.set(key, value)
+
+    def set(self, key: bytes, value: bytes | str, expires: float | None = None) -> None:
+        """Stores a result for `expires` seconds, by default `result_expires`. With 0, the result never expires."""
+        ttl = (self.expires if expires is None else expires) or None
         try:
-            if not (is_in_workers_loop() and self._set_without_waiting(key, value)):
-                self._kv.put(self._prefix + key, value, ttl=self.expires or None)
+            if not (is_in_workers_loop() and self._set_without_waiting(key, value, ttl)):
+                self._kv.put(self._prefix + key, value, ttl=ttl)
         except Invalid as error:
             raise BackendStoreError(f"the result can't be stored: {error}") from error
 
-    def _set_without_waiting(self, key: bytes, value: bytes | str) -> bool:
+    def _set_without_waiting(self, key: bytes, value: bytes | str, ttl: float | None) -> bool:
         """Tries to store a result with a short timeout, and returns `False` during an outage.
 
         If the disk is full, logs an error and drops the result. Waiting for disk space would block the worker, whose
@@ -100,7 +112,7 @@ class Backend(KeyValueStoreBackend):
         """
         with _outlasting():
             try:
-                self._kv.put(self._prefix + key, value, ttl=self.expires or None, timeout=_CALL_SECS_MAX)
+                self._kv.put(self._prefix + key, value, ttl=ttl, timeout=_CALL_SECS_MAX)
             except DiskFull as error:
                 logger.error("the result %s is lost: %s", key.decode(), error)
             return True

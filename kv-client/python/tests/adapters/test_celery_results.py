@@ -4,12 +4,14 @@ import base64
 import json
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import kombu
 import pytest
 from celery import chain, chord, group
 from celery.app.task import Context
 from celery.app.trace import build_tracer
+from celery.backends.base import Backend
 from celery.exceptions import ChordError, Ignore, Reject
 from support import PATIENCE
 
@@ -66,6 +68,32 @@ def test_the_stored_format_of_a_chord(app, app_kv, work, take):
     assert (left.key, left.value) == (b"celery/results/chords/{%s}/left" % name, b"1")
     assert (part.key[-15:], part.json()) == (b"/parts/00000000", ["a", "SUCCESS", 7])
     assert all(entry.ttl > 364 * 86_400 for entry in (awaited, head, left, part))
+
+
+@pytest.mark.skipif(not hasattr(Backend, "supports_result_compression"), reason="needs Celery 5.7")
+def test_compression_applies_to_results_and_to_the_parts_of_chords(app, app_kv, work, take):
+    app.conf.result_compression = "gzip"
+    text = "a" * 2_000_000
+    app.backend.mark_as_done("large", text)
+    assert app.AsyncResult("large").get(timeout=PATIENCE) == text
+
+    text = "a" * 100_000
+    chord([work.s(text), work.s("last")], app=app)(work.s())
+    first, last = take()
+    succeed(app, first)
+    assert max(len(entry.value) for entry in app_kv.scan("celery/results/chords/")) < 1_000
+    succeed(app, last)
+    assert [body.args for body in take()] == [[[text, "last"]]]
+
+
+@pytest.mark.parametrize(
+    ("expires", "hours"), [(None, [24, 24]), (timedelta(hours=72), [72, 24]), (3_600, [1, 24]), (0, [None, 24])]
+)
+def test_failures_have_their_own_expiry(app, app_kv, expires, hours):
+    app.conf.result_failure_expires = expires
+    app.backend.mark_as_failure("failed", ValueError())
+    app.backend.mark_as_done("succeeded", 1)
+    assert [entry.ttl and round(entry.ttl / 3_600) for entry in app_kv.scan("celery/results/")] == hours
 
 
 def test_parts_that_end_twice_and_at_once_send_one_body(app, work, take):
