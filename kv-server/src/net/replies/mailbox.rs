@@ -371,8 +371,6 @@ impl Poll {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
     use crate::{
         net::admission::{
@@ -406,7 +404,7 @@ mod tests {
         assert!(tokio::time::timeout(std::time::Duration::from_mins(1), &mut deferred).await.is_err());
         drop(mailboxes[0].take());
         deferred.await.answer(Ok(Answer::Changes(Some(large_change()))));
-        assert_matches!(mailboxes[19].take(), Some(MailboxItem::Answer(..)));
+        assert!(matches!(mailboxes[19].take(), Some(MailboxItem::Answer(..))));
     }
 
     #[test]
@@ -421,7 +419,7 @@ mod tests {
             poll(mailbox).answer(Ok(Answer::Changes(Some(change(30_000)))));
         }
         assert!(!connection.is_aborted());
-        assert_matches!(mailboxes[499].take(), Some(MailboxItem::Retry(_)));
+        assert!(matches!(mailboxes[499].take(), Some(MailboxItem::Retry(_))));
     }
 
     #[test]

@@ -49,6 +49,7 @@ pub(crate) fn install_of(manifest: &Manifest) -> Install {
 }
 
 /// The result of transferring and verifying a peer's checkpoint. `Verified` holds the number of files that were sent.
+#[derive(Debug)]
 pub(crate) enum GatherOutcome {
     Verified(usize),
     Failed(String),
