@@ -14,7 +14,7 @@ use crate::{
             two_phase::{AbortReason, Decide, GrantedLock, LockId, Prepare, Resolve, Step, StepAnswer, TransactionId},
         },
         error::{Error, ErrorKind, Outcome, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
-        types::{Key, Position, Value},
+        types::{Position, Value},
     },
     state::ShardState,
 };
@@ -35,10 +35,6 @@ pub(super) struct CommitAttempt {
     cause: Option<Error>,
     /// Whether the commit request (the `Decide` step) was sent, in which case the transaction may have committed.
     may_commit: bool,
-    /// The keys that this read-only transaction holds in the node's [reader queues](super::readers). Other read-only
-    /// transactions on this node wait until it releases them. Empty if the transaction has writes, or if read locks are
-    /// shared.
-    turns: BTreeSet<Key>,
 }
 
 impl CommitAttempt {
@@ -47,11 +43,9 @@ impl CommitAttempt {
     pub(super) fn begin(
         transaction: &Transaction,
         stamp: SessionStamp,
-        turns: BTreeSet<Key>,
         primary: Option<&ShardState>,
         yields_to_writers: bool,
     ) -> (Self, Step) {
-        debug_assert!(turns.is_empty() || transaction.is_read_only(), "only readers take turns");
         let owner = TransactionId::of(transaction, stamp);
 
         // A transaction that is already decided takes no locks, and a `Resolve` fetches its outcome. The same applies
@@ -70,7 +64,6 @@ impl CommitAttempt {
             abort_reason: arc.is_none().then_some(AbortReason::Aborted),
             cause: None,
             may_commit: false,
-            turns,
         };
 
         let read_bytes_max = TRANSACTION_BYTES_MAX.saturating_sub(transaction.bytes());
@@ -231,9 +224,5 @@ impl CommitAttempt {
 
     pub(super) fn take_cause(&mut self) -> Option<Error> {
         self.cause.take()
-    }
-
-    pub(super) fn into_turns(self) -> BTreeSet<Key> {
-        self.turns
     }
 }

@@ -178,7 +178,6 @@ impl Coordinator {
             }
             (StepPurpose::Transaction(number), step, result) => {
                 transactions.handle_decision(number, &step, result, sender, shards, cx);
-                transactions.begin_readers(sender, shards, cx);
             }
             (StepPurpose::Unlock(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(_, listed))) => {
                 point!(LockRecoveredAsCommitted if !listed.is_empty());

@@ -26,7 +26,6 @@ use crate::{
             two_phase::{AbortReason, Decision, Prepare, Step, StepAnswer},
         },
         error::{Error, ErrorKind, Outcome, RETRY_SOON_MS},
-        level::Level,
         types::{Key, RequestId, ShardId, Time, UserId},
     },
     node::local_shards::LocalShards,
@@ -87,7 +86,7 @@ enum Phase {
     Opening,
     /// The transaction starts its next attempt after the given number of ticks.
     BackingOff(u64),
-    /// The transaction is read-only, and is [queued](super::readers) until its keys are free to be locked.
+    /// The transaction is [queued](super::readers) until a key that it reads is no longer reserved for writers.
     Yielding,
     Attempting(Box<CommitAttempt>),
 }
@@ -163,20 +162,18 @@ impl Transactions {
         }
 
         let primary = shards.replicas.state(shard);
-        let turns = ReaderQueues::keys_to_queue_on(&transaction, primary);
 
-        // Shared read locks can overlap without end, so then every reader must yield. The exception is a transaction
+        // Shared read locks can overlap without end, so every reader must yield. The exception is a transaction
         // with a reservation of its own: two of them could otherwise wait for each other.
-        let shares_locks = primary.is_some_and(|state| state.level() >= Level::SHARED_LOCKS);
         let has_reservation =
             shards.replicas.get(shard).is_some_and(|replica| replica.has_reservation(&transaction, cx.steady));
-        point!(BlockedWriterDidNotYield if shares_locks && has_reservation);
-        let yields_to_writers = if shares_locks { !has_reservation } else { !turns.is_empty() };
+        point!(BlockedWriterDidNotYield if has_reservation);
+        let yields_to_writers = !has_reservation;
         let needs_read_lock = |key: &Key| {
             !primary.is_some_and(|state| state.owns(key)) && transaction.written_keys().all(|written| written != key)
         };
 
-        // Wait for the turn before allocating a sequence number, so that a waiting reader doesn't occupy a slot in the
+        // Wait for the keys before allocating a sequence number, so that a waiting reader doesn't occupy a slot in the
         // session's window.
         if !self.readers.admit(number, &transaction, |key| yields_to_writers && needs_read_lock(key)) {
             return self.set_phase(number, Phase::Yielding);
@@ -200,23 +197,9 @@ impl Transactions {
             }
         };
 
-        self.readers.take(&turns);
-        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, turns, primary, yields_to_writers);
+        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, primary, yields_to_writers);
         self.set_phase(number, Phase::Attempting(Box::new(attempt)));
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
-    }
-
-    /// Starts the queued read-only transactions whose keys have become free. Their lock requests are sent after the
-    /// request that releases the previous transaction's locks.
-    pub(super) fn begin_readers(
-        &mut self,
-        sender: &mut StepSender,
-        shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_>,
-    ) {
-        while let Some(number) = self.readers.next() {
-            self.begin_attempt(number, sender, shards, cx);
-        }
     }
 
     /// Resumes the transactions that were waiting for the node's session in `shard`, or fails them if it could not be
@@ -366,7 +349,7 @@ impl Transactions {
     }
 
     /// Sets a transaction's phase. If this ends a commit attempt, releases the attempt's memory and session sequence
-    /// number, and unblocks any read-only transactions that were waiting for its keys.
+    /// number.
     fn set_phase(&mut self, number: u64, phase: Phase) {
         let Some(open) = self.open.get_mut(&number) else { return };
         let Phase::Attempting(ended) = std::mem::replace(&mut open.phase, phase) else { return };
@@ -374,13 +357,11 @@ impl Transactions {
         if open.transaction.session.is_none() {
             self.sessions.close(open.shard, ended.stamp());
         }
-        self.readers.release(ended.into_turns());
     }
 
     /// Removes a transaction, and sends `result` to the client unless a reply was already sent.
     fn end(&mut self, number: u64, result: Result<Answer, Error>, outputs: &mut Vec<Output>) {
-        // Changing the phase releases the attempt's memory, reader turns and sequence number. The new phase is
-        // irrelevant.
+        // Changing the phase releases the attempt's memory and sequence number. The new phase is irrelevant.
         self.set_phase(number, Phase::Opening);
         let Some(open) = self.open.remove(&number) else { return };
         self.bytes -= memory_cost(&open.transaction);
@@ -418,8 +399,9 @@ impl Transactions {
         }
 
         beginning.into_iter().for_each(|number| self.begin_attempt(number, sender, shards, cx));
-        self.readers.tick(cx.steady, |number| self.open.contains_key(&number));
-        self.begin_readers(sender, shards, cx);
+        for number in self.readers.tick(cx.steady, |number| self.open.contains_key(&number)) {
+            self.begin_attempt(number, sender, shards, cx);
+        }
     }
 
     pub(super) fn clock_went_back(&mut self, micros: u64) {

@@ -35,7 +35,7 @@ use crate::{
             two_phase::{AbortReason, Decision, LockId, Prepare, Step, StepAnswer},
         },
         error::{Error, RETRY_SOON_MS},
-        level::Level,
+        transaction::Access,
         types::{Key, LogIndex, Revision, Time},
     },
     replica::machine::Machine,
@@ -228,7 +228,7 @@ impl BlockedRequests {
                     return Some(StepAnswer::NotGranted(AbortReason::Aborted));
                 }
                 self.contended.reserve(key, WriterKind::Retrying, steady);
-                return Some(reserved_for_retry(key, state.level()));
+                return Some(StepAnswer::YieldToWriters(key.clone(), YIELD_MICROS));
             }
         }
         None
@@ -255,7 +255,7 @@ impl BlockedRequests {
         if is_blocked {
             machine.state().inspect(|state| self.reserve_keys(command, outcome, state, steady));
         } else if self.contended.may_have_reservations(steady) {
-            machine.state().inspect(|state| self.release_keys(command, outcome, state.level(), steady));
+            self.release_keys(command, outcome, steady);
         }
     }
 
@@ -264,17 +264,17 @@ impl BlockedRequests {
         let head = command.topic_command().map(|command| &command.partition).and_then(|partition| {
             state.lock_in(partition).is_some_and(|lock| lock.intent == Intent::Keep).then(|| partition.head())
         });
-        for key in exclusive_keys(command, state.level()).filter(|key| has_readers(key, state)).chain(head) {
+        for key in exclusive_keys(command).filter(|key| has_readers(key, state)).chain(head) {
             self.contended.reserve(key, WriterKind::of(command), steady);
             if let CommandOutcome::Stepped(stepped) = outcome
                 && matches!(stepped.answer, StepAnswer::NotGranted(_))
             {
-                stepped.answer = reserved_for_retry(key, state.level());
+                stepped.answer = StepAnswer::YieldToWriters(key.clone(), YIELD_MICROS);
             }
         }
     }
 
-    fn release_keys(&mut self, command: &Command, outcome: &CommandOutcome, level: Level, steady: Time) {
+    fn release_keys(&mut self, command: &Command, outcome: &CommandOutcome, steady: Time) {
         let stepped = if let CommandOutcome::Stepped(stepped) = outcome { Some(&**stepped) } else { None };
         // A key that gets a write lock stays reserved until `Finish` changes it, because another shard may still block
         // the transaction. Otherwise readers could block the transaction's keys in turn, forever.
@@ -283,7 +283,7 @@ impl BlockedRequests {
             _ => false,
         };
         let changed = stepped.into_iter().flat_map(|stepped| &stepped.changes).map(|change| &change.key);
-        for key in exclusive_keys(command, level).filter(|key| !is_pending(key)).chain(changed) {
+        for key in exclusive_keys(command).filter(|key| !is_pending(key)).chain(changed) {
             self.contended.release(key, WriterKind::of(command), steady);
         }
     }
@@ -373,9 +373,9 @@ fn has_readers(key: &Key, state: &ShardState) -> bool {
     state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)
 }
 
-/// Iterates over the keys on which a read lock would block `command`, in a shard that has `level`. Yields nothing if
-/// the command has no priority over readers.
-fn exclusive_keys(command: &Command, level: Level) -> impl Iterator<Item = &Key> {
+/// Iterates over the keys on which a read lock would block `command`. Yields nothing if the command has no priority
+/// over readers.
+fn exclusive_keys(command: &Command) -> impl Iterator<Item = &Key> {
     let (key, transaction) = match command {
         Command::Write(write) => (Some(&write.key), None),
         Command::Transact(transaction) => (None, Some(&**transaction)),
@@ -383,17 +383,7 @@ fn exclusive_keys(command: &Command, level: Level) -> impl Iterator<Item = &Key>
         _ => (None, None),
     };
     let accesses = transaction.filter(|_| writes(command)).into_iter().flat_map(Transaction::accesses);
-    key.into_iter().chain(accesses.filter(move |(_, access)| access.is_exclusive(level)).map(|(key, _)| key))
-}
-
-/// Builds the response to a `Prepare` step that locked nothing because of a conflict over `key`, which is now reserved
-/// for writers. Below level 6, only readers get to know of reservations.
-fn reserved_for_retry(key: &Key, level: Level) -> StepAnswer {
-    if level >= Level::SHARED_LOCKS {
-        StepAnswer::YieldToWriters(key.clone(), YIELD_MICROS)
-    } else {
-        StepAnswer::NotGranted(AbortReason::Aborted)
-    }
+    key.into_iter().chain(accesses.filter(|(_, access)| *access == Access::Write).map(|(key, _)| key))
 }
 
 /// Returns whether a command has priority over readers: it writes, or is a `Prepare` step that doesn't yield to writers.
