@@ -54,7 +54,7 @@ const OPERATIONS = {
   get: listOf(record({ key: bytes })),
   put: listOf(record({ key: bytes, value: bytes }, LIFETIME)),
   delete: listOf(record({ key: bytes })),
-  increment: listOf(record({ key: bytes, by: integer }, {}, BOUNDS)),
+  increment: listOf(record({ key: bytes, by: integer }, { ttl: duration }, BOUNDS)),
   publish: listOf(record({ topic: text, value: bytes }, { key: bytes })),
 };
 

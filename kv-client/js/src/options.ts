@@ -116,7 +116,8 @@ export interface Transaction {
   get?: readonly { key: Bytes }[];
   put?: readonly { key: Bytes; value: Bytes; ttl?: Duration; keepTtl?: boolean }[];
   delete?: readonly { key: Bytes }[];
-  increment?: readonly ({ key: Bytes; by: bigint | number } & Bounds)[];
+  /** Counters to add to. A `ttl` only applies if the increment creates its counter. */
+  increment?: readonly ({ key: Bytes; by: bigint | number; ttl?: Duration } & Bounds)[];
   /** Messages to publish. All must go to the same partition of the same topic. */
   publish?: readonly { topic: string; value: Bytes; key?: Bytes }[];
 }

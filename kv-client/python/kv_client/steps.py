@@ -29,16 +29,26 @@ class Writes(ABC):
         """Deletes a key."""
         return self._add(Step.delete(key))
 
-    def increment(self, key: Data, by: int = 1, *, at_least: int | None = None, at_most: int | None = None) -> Self:
+    def increment(
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        at_least: int | None = None,
+        at_most: int | None = None,
+        ttl: Time | None = None,
+    ) -> Self:
         """Adds `by` to a counter without reading it. If the value is not a number, the whole transaction fails.
 
         `at_least` and `at_most` are the same as for `Client.increment`. If a bound is violated, the whole transaction
         fails with `OutOfBounds`. A transaction function runs again only if a key that it read has also changed.
 
-        If a transaction function increments a key several times, the bounds apply to the sum of the increments. They
-        must be the same each time, or the transaction fails with `Invalid`.
+        `ttl` only applies if the increment creates the counter. Without it, an expired counter comes back permanent.
+
+        If a transaction function increments a key several times, the bounds apply to the sum of the increments. The
+        bounds and `ttl` must be the same each time, or the transaction fails with `Invalid`.
         """
-        return self._add(Step.increment(key, by, at_least=at_least, at_most=at_most))
+        return self._add(Step.increment(key, by, at_least=at_least, at_most=at_most, ttl=ttl))
 
     def fence(self, guard: _sync.Guard | aio.Guard) -> Self:
         """Requires that `guard` still holds its lock. The store checks this, so a former holder cannot write.

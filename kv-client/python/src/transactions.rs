@@ -61,9 +61,9 @@ impl Step {
     }
 
     #[staticmethod]
-    fn increment(key: Key, by: Signed, at_least: Option<Signed>, at_most: Option<Signed>) -> Self {
+    fn increment(key: Key, by: Signed, at_least: Option<Signed>, at_most: Option<Signed>, ttl: Option<Time>) -> Self {
         let [at_least, at_most] = [at_least, at_most].map(|bound| bound.map(|bound| bound.0));
-        Self(Action::OnKey(kv_client::Step::increment(&key.0, by.0, at_least, at_most)))
+        Self(Action::OnKey(kv_client::Step::increment(&key.0, by.0, at_least, at_most, ttl.map(|ttl| ttl.0))))
     }
 
     #[staticmethod]

@@ -53,9 +53,17 @@ impl Step {
         Ok(Self::Write(Mutation { key: key_of(key)?, put: None }))
     }
 
-    /// Adds `by` to the counter `key`, unless the result would violate one of the inclusive bounds.
-    pub fn increment(key: &[u8], by: i64, at_least: Option<i64>, at_most: Option<i64>) -> Result<Self> {
-        Ok(Self::Increment(Increment { key: key_of(key)?, by, bounds: Bounds::new(at_least, at_most)? }))
+    /// Adds `by` to the counter `key`, unless the result would violate one of the inclusive bounds. `ttl` only applies if
+    /// the increment creates the counter.
+    pub fn increment(
+        key: &[u8],
+        by: i64,
+        at_least: Option<i64>,
+        at_most: Option<i64>,
+        ttl: Option<Duration>,
+    ) -> Result<Self> {
+        let (key, bounds) = (key_of(key)?, Bounds::new(at_least, at_most)?);
+        Ok(Self::Increment(Increment { key, by, bounds, ttl: ttl.map(ttl_of).transpose()? }))
     }
 
     /// Returns the key that the step operates on.

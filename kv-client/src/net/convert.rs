@@ -101,8 +101,8 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
             v1::op::Operation::Renew(v1::RenewRequest { key, ttl_ms, if_revision, session, remove_ttl: ttl_ms == 0 })
         }
         Action::Increment(by, _, bounds) => {
-            let increment = Increment { key: write.key.clone(), by: *by, bounds: *bounds };
-            let v1::Addition { key, by, bounded_key, at_least, at_most } = increment_to_wire(&increment);
+            let increment = Increment { key: write.key.clone(), by: *by, bounds: *bounds, ttl: None };
+            let v1::Addition { key, by, bounded_key, at_least, at_most, .. } = increment_to_wire(&increment);
             v1::op::Operation::Increment(v1::IncrementRequest {
                 key,
                 by,

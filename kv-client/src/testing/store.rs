@@ -201,11 +201,10 @@ impl Store {
                 }
                 current
             }
-            Action::Increment(by, _, bounds) => {
+            Action::Increment(by, ttl, bounds) => {
                 let number =
                     counter::add(held.as_ref().map(|entry| &entry.value[..]), by, bounds).map_err(CoreError::from)?;
-                let deadline = self.stored_entry(&key).map_or(deadline, |held| held.deadline);
-                self.put(key, counter::value_of(number), deadline);
+                self.put_counter(key, number, ttl);
                 return Ok(Answer::Counted(number));
             }
         };
@@ -241,9 +240,9 @@ impl Store {
             return Ok(Transacted::Rejected(RejectedWrite::AbsentKey(index)));
         }
         let mut sums = Vec::new();
-        for (index, Increment { key, by, bounds }) in transaction.increments.into_iter().enumerate() {
+        for (index, Increment { key, by, bounds, ttl }) in transaction.increments.into_iter().enumerate() {
             match counter::add(self.entry(&key).map(|entry| entry.value).as_deref(), by, bounds) {
-                Ok(sum) => sums.push((sum, key)),
+                Ok(sum) => sums.push((key, sum, ttl)),
                 Err(reason) => return Ok(Transacted::Rejected(RejectedWrite::Increment(index, reason))),
             }
         }
@@ -252,8 +251,7 @@ impl Store {
             Err(refusal) => return Ok(Transacted::Refused(refusal)),
         };
 
-        let counted: Vec<_> =
-            sums.into_iter().map(|(sum, key)| self.put_keeping_ttl(key, counter::value_of(sum))).collect();
+        let counted: Vec<_> = sums.into_iter().map(|(key, sum, ttl)| self.put_counter(key, sum, ttl)).collect();
         let revisions = transaction.mutations.into_iter().map(|mutation| match mutation.put {
             Some((value, Lifetime::Kept)) => self.put_keeping_ttl(mutation.key, value),
             Some((value, lifetime)) => self.put(mutation.key, value, self.deadline(lifetime.ttl())),
@@ -289,6 +287,12 @@ impl Store {
     fn put_keeping_ttl(&mut self, key: Key, value: Value) -> Revision {
         let deadline = self.stored_entry(&key).and_then(|held| held.deadline);
         self.put(key, value, deadline)
+    }
+
+    /// Writes the sum of an increment. `ttl` only applies if the counter is new.
+    fn put_counter(&mut self, key: Key, sum: i64, ttl: Option<Ttl>) -> Revision {
+        let deadline = self.stored_entry(&key).map_or(self.deadline(ttl), |held| held.deadline);
+        self.put(key, counter::value_of(sum), deadline)
     }
 
     fn remove(&mut self, key: Key, kind: EventKind) -> Revision {

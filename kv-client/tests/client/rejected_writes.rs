@@ -235,6 +235,36 @@ async fn check_keep_ttl(client: &Client, [other, session, _]: [&str; 3]) -> Resu
     guard.release().await
 }
 
+async fn check_counter_ttls(client: &Client, [near, far, other]: [&str; 3]) -> Result<()> {
+    let hours = async |key| client.ttl(key).await.unwrap().unwrap().ttl.map(|ttl| ttl.as_secs().div_ceil(3_600));
+    let count = |ttl| Transaction::new().increment_with_ttl(near, 1, .., ttl).increment_with_ttl(far, 1, ..=2, ttl);
+    for ttl in [HOUR, 5 * HOUR] {
+        client.transact(count(ttl)).await?;
+        assert_eq!([hours(near).await, hours(far).await], [Some(1); 2]);
+    }
+    assert_eq!(conflict(client.transact(count(HOUR)).await, far), Some(2));
+
+    // In a closure, the TTL applies if the key is absent after the earlier writes.
+    let add = |txn: &Txn| txn.increment_with_ttl(other, 1, .., 2 * HOUR);
+    let put = |txn: &Txn| txn.put(other, "1");
+    let delete = |txn: &Txn| txn.delete(other);
+    let keep = |txn: &Txn| txn.put_keeping_ttl(other, "1");
+    type Write<'a> = &'a (dyn Fn(&Txn) + Sync);
+    let cases: [([Write; 2], _); 4] =
+        [([&add, &add], Some(2)), ([&delete, &add], Some(2)), ([&add, &keep], Some(2)), ([&put, &add], None)];
+    for (writes, expected) in cases {
+        run_once(client, &[other], |txn| writes.iter().for_each(|write| write(txn))).await?;
+        assert_eq!(hours(other).await, expected);
+        client.delete(other).await?;
+    }
+    let mixed = run_once(client, &[], |txn| {
+        txn.increment(other, 1);
+        add(txn);
+    });
+    rejection(mixed.await, ErrorKind::Invalid, other);
+    Ok(())
+}
+
 async fn check_flash_sale(client: &Client) -> Result<()> {
     client.put("sale", "20").await?;
     let buy = async |buyer: usize| {
@@ -257,6 +287,7 @@ async fn check_flash_sale(client: &Client) -> Result<()> {
 async fn check_all(client: &Client, near: &str, far: &str) -> Result<()> {
     let keys = |name| [format!("{{{near}}}{name}1"), format!("{{{far}}}{name}2"), format!("{{{near}}}{name}3")];
     check_single_increments(client).await?;
+    check_counter_ttls(client, keys("ttl").each_ref().map(String::as_str)).await?;
     check_transactions(client, keys("a").each_ref().map(String::as_str)).await?;
     check_requirements_come_first(client, keys("b").each_ref().map(String::as_str)).await?;
     check_several_steps_on_one_counter(client).await?;

@@ -30,21 +30,31 @@ pub fn transaction_to_operation(transaction: &Transaction, session: Option<v1::S
     }))
 }
 
-/// Encodes an increment. If it has bounds, its key goes into `bounded_key`, so that an older node rejects it.
-pub fn increment_to_wire(Increment { key, by, bounds }: &Increment) -> v1::Addition {
+/// Encodes an increment. If it has a TTL or bounds, its key goes into `expiring_key` or `bounded_key`, so that an older
+/// node rejects it.
+pub fn increment_to_wire(Increment { key, by, bounds, ttl }: &Increment) -> v1::Addition {
     let key = key.as_bytes().clone();
     let rest = v1::Addition { by: *by, at_least: bounds.at_least(), at_most: bounds.at_most(), ..Default::default() };
-    if bounds.is_set() { v1::Addition { bounded_key: key, ..rest } } else { v1::Addition { key, ..rest } }
+    match ttl {
+        Some(ttl) => v1::Addition { expiring_key: key, ttl_ms: ttl.millis(), ..rest },
+        None if bounds.is_set() => v1::Addition { bounded_key: key, ..rest },
+        None => v1::Addition { key, ..rest },
+    }
 }
 
-/// Decodes an increment. Bounds beside `key` are rejected, because an older node would ignore them.
+/// Decodes an increment. Bounds or a TTL are rejected if they come with a key field that lets an older node ignore them.
 pub fn increment_from_wire(addition: v1::Addition) -> Result<Increment, Error> {
-    let v1::Addition { key, by, bounded_key, at_least, at_most } = addition;
+    let v1::Addition { key, by, bounded_key, at_least, at_most, expiring_key, ttl_ms } = addition;
+    if (!key.is_empty() || !bounded_key.is_empty()) && (!expiring_key.is_empty() || ttl_ms != 0) {
+        return Err(Error::invalid(
+            "an increment with ttl_ms has its key in expiring_key; leave key and bounded_key out",
+        ));
+    }
     if !key.is_empty() && (!bounded_key.is_empty() || at_least.is_some() || at_most.is_some()) {
         return Err(Error::invalid("an increment with bounds has its key in bounded_key; leave key out"));
     }
-    let key = Key::new(if key.is_empty() { bounded_key } else { key })?;
-    Ok(Increment { key, by, bounds: Bounds::new(at_least, at_most)? })
+    let key = Key::new([key, bounded_key, expiring_key].into_iter().find(|key| !key.is_empty()).unwrap_or_default())?;
+    Ok(Increment { key, by, bounds: Bounds::new(at_least, at_most)?, ttl: ttl_if_set(ttl_ms)? })
 }
 
 /// Encodes a transaction's requirements, reads and mutations, with `session` as its idempotency key.

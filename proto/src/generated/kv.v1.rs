@@ -3657,8 +3657,8 @@ pub struct ExecuteRequest {
     /// The regular part of the transaction: its session, requirements, reads and mutations.
     #[prost(message, optional, tag = "1")]
     pub transaction: ::core::option::Option<TransactRequest>,
-    /// The counters to increment. Each counter keeps its expiry time. To get a counter's value, also read its key, but
-    /// note that reads return the state from before the writes.
+    /// The counters to increment. An existing counter keeps its expiry time. To get a counter's value, also read its key,
+    /// but note that reads return the state from before the writes.
     #[prost(message, repeated, tag = "2")]
     pub increments: ::prost::alloc::vec::Vec<Addition>,
     /// The topic command to run. The transaction can only access other keys as well if the action is `append`, `ack`, or a
@@ -3669,21 +3669,29 @@ pub struct ExecuteRequest {
 /// A counter increment within a transaction, with the same semantics as IncrementRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Addition {
-    /// The counter's key, if the increment has no bounds.
+    /// The counter's key, if the increment has neither bounds nor a TTL.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The amount to add to the counter.
     #[prost(sint64, tag = "2")]
     pub by: i64,
-    /// The counter's key, if the increment has bounds. Set this instead of `key`, as in IncrementRequest.
+    /// The counter's key, if the increment has bounds but no TTL. Set this instead of `key`, as in IncrementRequest.
     #[prost(bytes = "bytes", tag = "3")]
     pub bounded_key: ::prost::bytes::Bytes,
-    /// The lowest result allowed. Only checked if `by` is negative or 0. Requires `bounded_key`.
+    /// The lowest result allowed. Only checked if `by` is negative or 0. Requires `bounded_key` or `expiring_key`.
     #[prost(sint64, optional, tag = "4")]
     pub at_least: ::core::option::Option<i64>,
-    /// The highest result allowed. Only checked if `by` is positive or 0. Requires `bounded_key`.
+    /// The highest result allowed. Only checked if `by` is positive or 0. Requires `bounded_key` or `expiring_key`.
     #[prost(sint64, optional, tag = "5")]
     pub at_most: ::core::option::Option<i64>,
+    /// The counter's key, if the increment has a TTL. Set this instead of `key` and `bounded_key`. A node that doesn't
+    /// support the TTL then rejects the request for its empty key, instead of creating a permanent counter.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub expiring_key: ::prost::bytes::Bytes,
+    /// The TTL in milliseconds to set if the increment creates the key, as in IncrementRequest. Requires `expiring_key`
+    /// and cluster feature level 7.
+    #[prost(uint64, tag = "7")]
+    pub ttl_ms: u64,
 }
 /// Identifies one partition of a topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

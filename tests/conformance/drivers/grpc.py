@@ -100,7 +100,8 @@ class Grpc(Driver):
         mutations = puts + [{**one, "delete": True} for one in delete]
         transaction = {"requirements": require, "reads": [one["key"] for one in get], "mutations": mutations}
         if increment:
-            response = self._send("Execute", transaction=transaction, increments=increment)
+            additions = [with_expiring_key(one) for one in increment]
+            response = self._send("Execute", transaction=transaction, increments=additions)
         else:
             response = self._send("Transact", **transaction)
 
@@ -180,6 +181,12 @@ def as_fields(parameters: dict[str, Any]) -> dict[str, Any]:
             value = [as_fields(item) for item in value]
         fields[names.get(name, name)] = value
     return fields
+
+
+def with_expiring_key(addition: dict[str, Any]) -> dict[str, Any]:
+    """Moves the key of a transaction's increment to `expiring_key` if the increment has a TTL."""
+    names = {"key": "expiring_key", "bounded_key": "expiring_key"} if "ttl_ms" in addition else {}
+    return {names.get(name, name): value for name, value in addition.items()}
 
 
 def text(read: Any) -> str | None:

@@ -65,6 +65,13 @@ def test_a_bounded_increment_returns_the_value_and_sets_a_ttl(kv, name):
     assert kv.ttl(name).ttl is not None
 
 
+def test_a_ttl_applies_only_to_a_new_counter(kv, name, increment):
+    increment(name, 1, ttl=600)
+    increment(name, 1, at_most=2, ttl=6000)
+    assert kv.get(name).number() == 2
+    assert 0 < kv.ttl(name).ttl <= 600
+
+
 def test_the_error_names_the_violated_counter_and_nothing_is_written(kv, name):
     # With this many keys, most of the counters are outside the primary shard.
     counters = [f"{name}/{number}" for number in range(8)]

@@ -6,7 +6,7 @@
 //! get KEY
 //! put KEY VALUE [--ttl DURATION | --keep-ttl]
 //! del KEY
-//! incr KEY BY [--at-least N] [--at-most N]
+//! incr KEY BY [--at-least N] [--at-most N] [--ttl DURATION]
 //! ```
 
 use kv_core::command::Mutation;
@@ -31,7 +31,7 @@ pub const FORMS: [&str; 6] = [
     "get KEY",
     "put KEY VALUE [--ttl DURATION | --keep-ttl]",
     "del KEY",
-    "incr KEY BY [--at-least N] [--at-most N]",
+    "incr KEY BY [--at-least N] [--at-most N] [--ttl DURATION]",
 ];
 
 /// Parses one line into a step. Returns `None` if the line is blank or a comment.
@@ -48,7 +48,7 @@ pub fn parse(line: &str) -> Result<Option<Step>, String> {
     let name = shown(&first.bytes[..first.bytes.len().min(32)]);
     let form = form(&name)?;
 
-    let ttl = if form.starts_with("put") { take_option(&mut words, "--ttl", "30s", super::ttl)? } else { None };
+    let ttl = if form.contains("--ttl") { take_option(&mut words, "--ttl", "30s", super::ttl)? } else { None };
     let mut take_bound = |name, example| {
         if form.starts_with("incr") { take_option(&mut words, name, example, summand) } else { Ok(None) }
     };
@@ -79,7 +79,7 @@ pub fn parse(line: &str) -> Result<Option<Step>, String> {
         Some("require-absent") => Step::require(&key, Revision(0)),
         Some("get") => Step::get(&key),
         Some("put") => Step::put(&key, last, ttl, keeps),
-        Some("incr") => Step::increment(&key, summand(&shown(&last))?, at_least, at_most),
+        Some("incr") => Step::increment(&key, summand(&shown(&last))?, at_least, at_most, ttl),
         _ => Step::delete(&key),
     };
     step.map(Some).map_err(|error| error.message().to_owned())
@@ -213,8 +213,9 @@ mod tests {
             ("put k v --keep-ttl", Step::put(b"k", "v", None, true)),
             ("put k '--keep-ttl'", put(b"--keep-ttl", None)),
             ("put k -5", put(b"-5", None)),
-            ("incr k -5", Step::increment(b"k", -5, None, None)),
-            ("incr k -5 --at-least -9 --at-most=9", Step::increment(b"k", -5, Some(-9), Some(9))),
+            ("incr k -5", Step::increment(b"k", -5, None, None, None)),
+            ("incr k 1 --ttl 1m", Step::increment(b"k", 1, None, None, Some(Duration::from_mins(1)))),
+            ("incr k -5 --at-least -9 --at-most=9", Step::increment(b"k", -5, Some(-9), Some(9), None)),
             ("put k '--ttl'", put(b"--ttl", None)),
             ("put k \"a \\xff;\" --ttl 1m30s", put(b"a \xff;", Some(90))),
             ("put --ttl=90 k ''", put(b"", Some(90))),

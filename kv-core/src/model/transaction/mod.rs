@@ -37,6 +37,9 @@ pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
 const COMPUTED_WRITES_MARKER: u64 = 255;
 /// Replaces [`COMPUTED_WRITES_MARKER`] if any increment has bounds. Every increment is then encoded with its bounds.
 const BOUNDED_INCREMENTS_MARKER: u64 = 254;
+/// Replaces both other markers if any increment has a time to live. Every increment is then encoded with its bounds and
+/// its time to live.
+const EXPIRING_INCREMENTS_MARKER: u64 = 253;
 
 /// An atomic multi-key transaction. If all requirements hold, the reads and then the writes are executed at a single
 /// point in time.
@@ -66,7 +69,7 @@ pub struct Mutation {
     pub put: Option<(Value, Lifetime)>,
 }
 
-/// An increment of a counter in a transaction. It preserves the key's expiry deadline.
+/// An increment of a counter in a transaction. An existing counter keeps its expiry deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Increment {
     /// The counter's key.
@@ -75,6 +78,16 @@ pub struct Increment {
     pub by: i64,
     /// The limits that the sum must respect.
     pub bounds: Bounds,
+    /// The time to live that the counter gets if this increment creates it. Requires cluster feature level 7.
+    pub ttl: Option<Ttl>,
+}
+
+impl Increment {
+    /// Returns the lifetime with which the sum is written. `exists` is whether the counter existed before.
+    #[must_use]
+    pub fn lifetime(&self, exists: bool) -> Lifetime {
+        self.ttl.filter(|_| !exists).map_or(Lifetime::Kept, Lifetime::For)
+    }
 }
 
 /// The way in which a transaction uses a key.
@@ -208,6 +221,21 @@ impl Transaction {
         self.increments.iter().any(|increment| increment.bounds.is_set())
     }
 
+    fn has_expiring_increment(&self) -> bool {
+        self.increments.iter().any(|increment| increment.ttl.is_some())
+    }
+
+    /// Returns the marker of the oldest encoding that can represent the transaction's increments.
+    fn marker(&self) -> u64 {
+        if self.has_expiring_increment() {
+            EXPIRING_INCREMENTS_MARKER
+        } else if self.has_bounds() {
+            BOUNDED_INCREMENTS_MARKER
+        } else {
+            COMPUTED_WRITES_MARKER
+        }
+    }
+
     /// Checks whether the transaction has no writes.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
@@ -262,7 +290,7 @@ impl Transaction {
 
     /// Returns an upper bound on the encoded size of the transaction's requirements, reads and writes, in bytes.
     pub(crate) fn estimated_encoded_bytes(&self) -> usize {
-        let bounds = if self.has_bounds() { Bounds::BYTES * self.increments.len() } else { 0 };
+        let bounds = if self.marker() == COMPUTED_WRITES_MARKER { 0 } else { Bounds::BYTES * self.increments.len() };
         16 * self.keys().count() + self.bytes() + bounds
     }
 
@@ -334,6 +362,7 @@ impl Transaction {
     #[must_use]
     pub fn needs_time(&self) -> bool {
         self.topic.is_some()
+            || self.has_expiring_increment()
             || self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::For(_)))))
     }
 
@@ -342,6 +371,7 @@ impl Transaction {
     pub fn level(&self) -> Level {
         let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
         match &self.topic {
+            _ if self.has_expiring_increment() => Level::EXPIRING_INCREMENTS,
             _ if self.has_bounds() => Level::BOUNDED_INCREMENTS,
             Some(command) => command.action.level(),
             None if keeps => Level::KEPT_DEADLINES,
@@ -360,16 +390,19 @@ impl Transaction {
 
     /// Encodes the transaction without its `session` field (the idempotency key).
     pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
-        // No transaction has 254 requirements, so a marker can't be mistaken for a requirement count. Transactions
+        // No transaction has 253 requirements, so a marker can't be mistaken for a requirement count. Transactions
         // without a marker keep the level 2 encoding.
         if self.computes() {
-            let has_bounds = self.has_bounds();
-            put_varint(out, if has_bounds { BOUNDED_INCREMENTS_MARKER } else { COMPUTED_WRITES_MARKER });
-            put_list(out, &self.increments, |out, Increment { key, by, bounds }| {
+            let marker = self.marker();
+            put_varint(out, marker);
+            put_list(out, &self.increments, |out, Increment { key, by, bounds, ttl }| {
                 put_bytes(out, key.as_bytes());
                 put_u64(out, by.cast_unsigned());
-                if has_bounds {
+                if marker != COMPUTED_WRITES_MARKER {
                     bounds.encode(out);
+                }
+                if marker == EXPIRING_INCREMENTS_MARKER {
+                    put_varint(out, ttl.map_or(0, Ttl::millis));
                 }
             });
             put_list(out, self.topic.as_slice(), |out, command| command.encode(out));
@@ -409,12 +442,8 @@ impl Transaction {
         let mut count = reader.varint()?;
         let mut increments = Vec::new();
         let mut topic = None;
-        let has_bounds = count == BOUNDED_INCREMENTS_MARKER;
-        if has_bounds || count == COMPUTED_WRITES_MARKER {
-            increments = decode_list(reader, if has_bounds { decode_bounded_increment } else { decode_increment })?;
-            if has_bounds && !increments.iter().any(|increment| increment.bounds.is_set()) {
-                return Err(CodecError("an increment with bounds"));
-            }
+        if let marker @ EXPIRING_INCREMENTS_MARKER..=COMPUTED_WRITES_MARKER = count {
+            increments = decode_increments(reader, marker)?;
             topic = reader.option(TopicCommand::decode)?.map(Box::new);
             if increments.is_empty() && topic.is_none() {
                 return Err(CodecError("an increment, or a command on a topic"));
@@ -441,13 +470,32 @@ impl Transaction {
     }
 }
 
-fn decode_increment(reader: &mut Reader) -> Result<Increment, CodecError> {
-    Ok(Increment { key: decode_key(reader)?, by: reader.u64()?.cast_signed(), bounds: Bounds::NONE })
+/// Decodes the increments that follow `marker`. Fails if an older encoding could have represented them.
+fn decode_increments(reader: &mut Reader, marker: u64) -> Decoded<Vec<Increment>> {
+    let increments = match marker {
+        COMPUTED_WRITES_MARKER => decode_list(reader, decode_increment)?,
+        BOUNDED_INCREMENTS_MARKER => decode_list(reader, decode_bounded_increment)?,
+        _ => decode_list(reader, decode_expiring_increment)?,
+    };
+    let decoded = Transaction { increments, ..Transaction::default() };
+    if decoded.marker() != marker {
+        return Err(CodecError("an increment with bounds or a time to live"));
+    }
+    Ok(decoded.increments)
 }
 
-fn decode_bounded_increment(reader: &mut Reader) -> Result<Increment, CodecError> {
+fn decode_increment(reader: &mut Reader) -> Decoded<Increment> {
+    Ok(Increment { key: decode_key(reader)?, by: reader.u64()?.cast_signed(), bounds: Bounds::NONE, ttl: None })
+}
+
+fn decode_bounded_increment(reader: &mut Reader) -> Decoded<Increment> {
     let increment = decode_increment(reader)?;
     Ok(Increment { bounds: Bounds::decode(reader)?, ..increment })
+}
+
+fn decode_expiring_increment(reader: &mut Reader) -> Decoded<Increment> {
+    let increment = decode_bounded_increment(reader)?;
+    Ok(Increment { ttl: Ttl::decode(reader)?, ..increment })
 }
 
 /// Decodes a list of at most [`TRANSACTION_KEYS_MAX`] items.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::writer::{Writer, find_granted, with_lookup};
+use super::writer::{Writer, deadline_of, find_granted, with_lookup};
 use crate::{
     model::{
         command::{
@@ -118,8 +118,9 @@ impl Writer<'_> {
                 continue;
             }
             let old = self.read(key)?;
+            let lifetime = increment.lifetime(old.is_some());
             match self.sum(index, increment, old.as_ref()) {
-                Ok(sum) => sums.push((key, sum, old.and_then(|old| old.deadline), revision)),
+                Ok(sum) => sums.push((key, sum, old.and_then(|old| old.deadline), lifetime, revision)),
                 Err(reason) => return Ok(Err(reason)),
             }
         }
@@ -148,8 +149,8 @@ impl Writer<'_> {
             }
         }
 
-        for (key, value, deadline, revision) in sums {
-            *revision = self.put(key, deadline, &value, deadline);
+        for (key, value, held, lifetime, revision) in sums {
+            *revision = self.put(key, held, &value, deadline_of(lifetime, held, self.header.time));
             self.computed.push(Change { key: key.clone(), value: Some(value), revision: *revision, place: *revision });
         }
         Ok(Ok((result, revisions)))

@@ -12,6 +12,7 @@ use crate::model::{
     counter::{Bounds, IncrementError},
     refusal::Refusal,
     transaction::TRANSACTION_KEYS_MAX,
+    types::Ttl,
 };
 
 /// Creates a replica at `level` that has one open session, with id 1.
@@ -48,8 +49,8 @@ fn at_least_zero() -> Bounds {
 /// Returns a transaction that counts a sale in `sold`, takes it from `stock`, and puts `order`.
 fn sale(bounds: Bounds, lifetime: Lifetime, session: Option<SessionStamp>) -> Command {
     let increments = vec![
-        Increment { key: named("sold"), by: 1, bounds: Bounds::NONE },
-        Increment { key: named("stock"), by: -1, bounds },
+        Increment { key: named("sold"), by: 1, bounds: Bounds::NONE, ttl: None },
+        Increment { key: named("stock"), by: -1, bounds, ttl: None },
     ];
     let mutations = vec![Mutation { key: named("order"), put: Some((Value::default(), lifetime)) }];
     Command::Transact(Box::new(Transaction { increments, mutations, session, ..Transaction::default() }))
@@ -151,9 +152,25 @@ fn a_prepare_with_bounds_needs_level_6_whether_or_not_it_yields() {
 }
 
 #[test]
-fn the_estimated_size_of_a_transaction_covers_its_bounds() {
-    let increment = |number: usize| Increment { key: named(&number.to_string()), by: -1, bounds: at_least_zero() };
-    let increments = (0..TRANSACTION_KEYS_MAX).map(increment).collect();
-    let commands = [Command::Transact(Box::new(Transaction { increments, ..Transaction::default() }))];
-    assert!(encode_batch(&commands).len() <= estimated_encoded_bytes(&commands[0]));
+fn an_increment_with_a_ttl_needs_level_7_and_the_clock_and_matches_golden_bytes() {
+    let increment = Increment { key: named("k"), by: 1, bounds: Bounds::NONE, ttl: Ttl::from_millis(5).ok() };
+    let command = Command::Transact(Box::new(Transaction { increments: vec![increment], ..Transaction::default() }));
+    assert_eq!(command.level(), Level(7));
+    assert!(command.needs_time());
+
+    let commands = vec![command];
+    let encoded = encode_batch(&commands);
+    assert_eq!(hex(&encoded), "07010dfd0101016b01000000000000000000000000000080ffffffffffffff7f050000000000");
+    assert_eq!(decode_batch(&encoded), Ok(commands));
+}
+
+#[test]
+fn the_estimated_size_of_a_transaction_covers_its_bounds_and_ttls() {
+    let century = Ttl::from_millis(100 * 365 * 24 * 3_600_000).unwrap();
+    for (bounds, ttl) in [(at_least_zero(), None), (Bounds::NONE, Some(century))] {
+        let increment = |number: usize| Increment { key: named(&format!("{number:200}")), by: -1, bounds, ttl };
+        let increments = (0..TRANSACTION_KEYS_MAX).map(increment).collect();
+        let commands = [Command::Transact(Box::new(Transaction { increments, ..Transaction::default() }))];
+        assert!(encode_batch(&commands).len() <= estimated_encoded_bytes(&commands[0]));
+    }
 }

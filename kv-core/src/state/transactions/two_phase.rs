@@ -129,10 +129,12 @@ impl Participant<'_> {
                 Err(reason) => return Ok(StepAnswer::NotGranted(reason)),
             };
 
+            // A locked key can't be created or expire, so whether the counter is new is already final.
+            let lifetime = increment.map_or(Lifetime::Kept, |(_, increment)| increment.lifetime(old.is_some()));
             let intent = match put {
                 Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                 Some(None) if old.is_some() => Intent::Delete,
-                _ => sum.map_or(Intent::Keep, |sum| Intent::Put(sum, Lifetime::Kept)),
+                _ => sum.map_or(Intent::Keep, |sum| Intent::Put(sum, lifetime)),
             };
 
             let entry = old.map(|old| old.entry).filter(|_| is_read);

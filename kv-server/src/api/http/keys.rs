@@ -248,8 +248,8 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
         .map_err(|error| Problem::invalid(format!("the parameter `at_least` is invalid: {}", error.message())))?;
     let ttl_ms = call.query.read("ttl", ttl_millis)?.unwrap_or(0);
 
-    let increment = Increment { key, by, bounds };
-    let v1::Addition { key, by, bounded_key, at_least, at_most } = increment_to_wire(&increment);
+    let increment = Increment { key, by, bounds, ttl: None };
+    let v1::Addition { key, by, bounded_key, at_least, at_most, .. } = increment_to_wire(&increment);
     let request = v1::IncrementRequest { key, by, ttl_ms, session: None, bounded_key, at_least, at_most };
 
     match call.gateway.call(&call.caller, call.timeout()?, Operation::Increment(request)).await {

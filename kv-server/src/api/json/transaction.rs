@@ -71,7 +71,9 @@ fn put(key: &[u8], fields: &mut Params) -> Result<Step> {
 }
 
 fn increment(key: &[u8], fields: &mut Params) -> Result<Step> {
-    Ok(Step::increment(key, addend(fields)?, fields.parsed("at_least", signed)?, fields.parsed("at_most", signed)?)?)
+    let by = addend(fields)?;
+    let (at_least, at_most) = (fields.parsed("at_least", signed)?, fields.parsed("at_most", signed)?);
+    Ok(Step::increment(key, by, at_least, at_most, fields.parsed("ttl", text::ttl)?)?)
 }
 
 pub(crate) fn addend(params: &mut Params) -> Result<i64> {

@@ -60,8 +60,8 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
         }
         Some(op::Operation::Increment(request)) => {
             let v1::IncrementRequest { key, by, ttl_ms, session, bounded_key, at_least, at_most } = request;
-            let Increment { key, by, bounds } =
-                increment_from_wire(v1::Addition { key, by, bounded_key, at_least, at_most })?;
+            let Increment { key, by, bounds, .. } =
+                increment_from_wire(v1::Addition { key, by, bounded_key, at_least, at_most, ..Default::default() })?;
             sync_write(key, Action::Increment(by, ttl_if_set(ttl_ms)?, bounds), Condition::Always, session)
         }
 
@@ -242,7 +242,9 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
         Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
         Call::Execute(request) => match (&request.topic, request.increments.first()) {
             (Some(command), _) => return position_of_partition(&command.partition),
-            (None, Some(add)) => Some(if add.key.is_empty() { &add.bounded_key } else { &add.key }),
+            (None, Some(add)) => {
+                [&add.key, &add.bounded_key, &add.expiring_key].into_iter().find(|key| !key.is_empty())
+            }
             (None, None) => request.transaction.as_ref().and_then(primary_key),
         },
         Call::AwaitMessages(wait) => return position_of_partition(&wait.partition),

@@ -31,7 +31,12 @@ pub(super) fn step(random: &mut Rng) -> Step {
         mutations: some(random, mutation),
         increments: some(random, |random| {
             let bounds = Bounds::new(random.bool().then(|| random.i64(..0)), random.bool().then(|| random.i64(0..)));
-            Increment { key: key(random), by: random.i64(..), bounds: bounds.unwrap() }
+            Increment {
+                key: key(random),
+                by: random.i64(..),
+                bounds: bounds.unwrap(),
+                ttl: Ttl::from_millis(random.u64(..3)).ok(),
+            }
         }),
         ..Transaction::default()
     };

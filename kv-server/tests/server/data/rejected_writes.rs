@@ -26,7 +26,7 @@ fn order(sale: v1::IncrementRequest) -> Request<v1::ExecuteRequest> {
         transaction: Some(v1::TransactRequest { mutations, session, ..Default::default() }),
         increments: vec![
             v1::Addition { key: "{shop}sold".into(), by: 1, ..Default::default() },
-            v1::Addition { key, by, bounded_key, at_least, at_most },
+            v1::Addition { key, by, bounded_key, at_least, at_most, ..Default::default() },
         ],
         topic: None,
     })
@@ -99,6 +99,31 @@ async fn bounds_must_be_ordered_and_come_with_bounded_key() {
     assert!(client.scan_prefix("{shop}").await.unwrap().is_empty());
 }
 
+/// Returns a transaction whose only step is `addition`, with a TTL of an hour.
+fn expiring(addition: v1::Addition) -> Request<v1::ExecuteRequest> {
+    let increments = vec![v1::Addition { by: 1, ttl_ms: 3_600_000, ..addition }];
+    with_deadline(v1::ExecuteRequest { increments, ..Default::default() })
+}
+
+#[tokio::test]
+async fn a_ttl_must_come_with_expiring_key_which_also_routes_the_transaction() {
+    let (cluster, client) = cluster(1, 4, |_| {}).await;
+    let mut kv = node(&cluster, 1).await;
+    for addition in [
+        v1::Addition { key: "quota/".into(), ..Default::default() },
+        v1::Addition { bounded_key: "quota/".into(), ..Default::default() },
+        v1::Addition { key: "quota/".into(), expiring_key: "quota/".into(), ..Default::default() },
+    ] {
+        assert_invalid(&kv.execute(expiring(addition)).await.unwrap_err(), "expiring_key");
+    }
+    assert!(client.scan_prefix("quota/").await.unwrap().is_empty());
+
+    for key in (0..8).map(|number| format!("quota/{number}")) {
+        kv.execute(expiring(v1::Addition { expiring_key: key.clone().into(), ..Default::default() })).await.unwrap();
+        assert!(client.ttl(key).await.unwrap().unwrap().ttl.is_some());
+    }
+}
+
 #[tokio::test]
 async fn keep_ttl_does_not_create_a_key() {
     let (cluster, client) = cluster(1, 2, |_| {}).await;
@@ -138,6 +163,8 @@ async fn a_cluster_that_is_held_below_level_6_rejects_bounds_and_keeps_its_old_r
     let mut kv = node(&cluster, 1).await;
     assert_invalid(&kv.increment(with_deadline(sale())).await.unwrap_err(), "`kv upgrade finish`");
     assert_invalid(&kv.execute(order(sale())).await.unwrap_err(), "`kv upgrade finish`");
+    let quota = v1::Addition { expiring_key: "quota".into(), ..Default::default() };
+    assert_invalid(&kv.execute(expiring(quota)).await.unwrap_err(), "needs level 7");
 
     let unbounded = v1::IncrementRequest { key: "{shop}stock".into(), by: -1, ..Default::default() };
     assert_eq!(kv.increment(with_deadline(unbounded)).await.unwrap().into_inner().value, -1);

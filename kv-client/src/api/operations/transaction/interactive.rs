@@ -164,11 +164,12 @@ fn sum(value: Option<&Bytes>, increment: &Increment) -> Result<Bytes> {
     }
 }
 
-/// Returns the net amount of two increments of one key. Fails if their bounds differ, since one would be ignored.
+/// Returns the net amount of two increments of one key. Fails if their bounds or TTLs differ, since one would be
+/// ignored.
 fn net_amount(earlier: &Increment, later: &Increment) -> Result<i64> {
     let key = later.key.as_bytes();
-    if earlier.bounds != later.bounds {
-        let message = "the transaction increments it twice with different bounds; use the same bounds for both";
+    if (earlier.bounds, earlier.ttl) != (later.bounds, later.ttl) {
+        let message = "the transaction increments it twice with different bounds or TTLs; use the same for both";
         return Err(Error::not_applied(ErrorKind::Invalid, message).for_rejected_write(key));
     }
     earlier.by.checked_add(later.by).ok_or_else(|| Error::of_increment(key, IncrementError::Overflow))
@@ -290,7 +291,14 @@ impl Txn {
     /// * Before a put or delete replaces a bounded increment, the attempt must [`get`](Self::get) the key, so that the
     ///   bounds can still be checked. Otherwise the transaction fails with `Invalid`.
     pub fn increment_within(&self, key: impl AsRef<[u8]>, by: i64, bounds: impl RangeBounds<i64>) {
-        self.step(increment(key.as_ref(), by, bounds));
+        self.step(increment(key.as_ref(), by, bounds, None));
+    }
+
+    /// Adds `by` to a counter like [`increment_within`](Self::increment_within), and gives the counter a time to live if
+    /// the increment creates it. See [`Transaction::increment_with_ttl`]. Several increments of one key must have the
+    /// same time to live, or the transaction fails with `Invalid`.
+    pub fn increment_with_ttl(&self, key: impl AsRef<[u8]>, by: i64, bounds: impl RangeBounds<i64>, ttl: Duration) {
+        self.step(increment(key.as_ref(), by, bounds, Some(ttl)));
     }
 
     /// Makes the commit conditional on `guard` still holding its lock. See [`Transaction::fence`].
@@ -346,7 +354,7 @@ impl TxnState {
         if let Some(earlier) = steps.mutations.iter_mut().find(|earlier| earlier.key == later.key) {
             let (value, lifetime) = earlier.put.clone().unzip();
             let value = sum(value.as_ref().map(Value::as_bytes), &later)?;
-            earlier.put = Some((Value::new(value)?, lifetime.unwrap_or_default()));
+            earlier.put = Some((Value::new(value)?, lifetime.unwrap_or(later.ttl.into())));
         } else if let Some(earlier) = steps.increments.iter_mut().find(|earlier| earlier.key == later.key) {
             earlier.by = net_amount(earlier, &later)?;
         } else {
@@ -373,9 +381,9 @@ impl TxnState {
         if let Some(earlier) = self.commit.steps.mutations.iter().find(|earlier| earlier.key.as_bytes() == key) {
             return earlier.put.as_ref().map(|(_, lifetime)| *lifetime).ok_or_else(|| Error::of_absent_key(key));
         }
-        match self.buffered_increment(key).and_then(|increment| self.reads.get(&increment.key)) {
-            // The increment creates the key, without an expiry time.
-            Some(None) => Ok(Lifetime::Forever),
+        match self.buffered_increment(key) {
+            // The increment creates the key.
+            Some(increment) if self.reads.get(&increment.key) == Some(&None) => Ok(increment.ttl.into()),
             _ => Ok(Lifetime::Kept),
         }
     }

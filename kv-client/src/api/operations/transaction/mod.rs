@@ -180,7 +180,36 @@ impl Transaction {
     /// # Ok(()) }
     /// ```
     pub fn increment_within(self, key: impl AsRef<[u8]>, by: i64, bounds: impl RangeBounds<i64>) -> Self {
-        self.step(increment(key.as_ref(), by, bounds))
+        self.step(increment(key.as_ref(), by, bounds, None))
+    }
+
+    /// Adds `by` to a counter like [`increment_within`](Self::increment_within), and gives the counter a time to live if
+    /// the increment creates it. An existing counter keeps its expiry time, or stays permanent. Pass `..` for no bounds.
+    ///
+    /// Use this for a quota per period. The other increments recreate an expired counter as a permanent one. Requires
+    /// cluster feature level 7.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// use std::time::Duration;
+    ///
+    /// // Allow 100 orders in the 24 hours after the first one.
+    /// let order = kv_client::Transaction::new()
+    ///     .increment_with_ttl("{ada}/orders", 1, ..=100, Duration::from_hours(24))
+    ///     .put("{ada}/order/1", "tea");
+    /// client.transact(order).await?;
+    /// assert!(client.ttl("{ada}/orders").await?.expect("it was created").ttl.is_some());
+    /// # Ok(()) }
+    /// ```
+    pub fn increment_with_ttl(
+        self,
+        key: impl AsRef<[u8]>,
+        by: i64,
+        bounds: impl RangeBounds<i64>,
+        ttl: Duration,
+    ) -> Self {
+        self.step(increment(key.as_ref(), by, bounds, Some(ttl)))
     }
 
     /// Adds a step. If it is invalid, the transaction fails with its error.
@@ -384,7 +413,7 @@ fn contender(backend: &Backend, deadline: Option<Duration>) -> Contender<'_> {
 }
 
 /// Builds an increment, and converts `range` to inclusive bounds.
-fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>) -> Result<Step> {
+fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>, ttl: Option<Duration>) -> Result<Step> {
     let inclusive = |bound: Bound<&i64>, inwards: i64| match bound {
         Bound::Unbounded => Ok(None),
         Bound::Included(limit) => Ok(Some(*limit)),
@@ -392,7 +421,7 @@ fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>) -> Result<Step> 
             Error::not_applied(ErrorKind::Invalid, "the counter's range is empty; allow at least one value")
         }),
     };
-    Step::increment(key, by, inclusive(range.start_bound(), 1)?, inclusive(range.end_bound(), -1)?)
+    Step::increment(key, by, inclusive(range.start_bound(), 1)?, inclusive(range.end_bound(), -1)?, ttl)
 }
 
 /// The result of a committed transaction.

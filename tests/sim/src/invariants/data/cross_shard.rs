@@ -285,7 +285,7 @@ mod tests {
         };
         let (_, mut decide, outcome) = called();
         let bounds = counter::Bounds::new(None, Some(7)).unwrap();
-        let increments = vec![Increment { key: Key::new("b").unwrap(), by: 3, bounds }];
+        let increments = vec![Increment { key: Key::new("b").unwrap(), by: 3, bounds, ttl: None }];
         decide.transaction = Transaction { increments, ..Transaction::default() };
         let called = || {
             let mut checker = CrossShardChecker::default();

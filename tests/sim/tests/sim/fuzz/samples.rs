@@ -149,8 +149,10 @@ fn data_commands() -> Vec<Command> {
     };
 
     let bounds = Bounds::new(Some(0), Some(9)).unwrap();
-    let increments = [Bounds::NONE, bounds].map(|bounds| Increment { key: key(), by: -1, bounds }).into();
-    let sale = Command::Transact(Box::new(Transaction { increments, ..Transaction::default() }));
+    let sale = |ttl| {
+        let increments = [Bounds::NONE, bounds].map(|bounds| Increment { key: key(), by: -1, bounds, ttl }).into();
+        Command::Transact(Box::new(Transaction { increments, ..Transaction::default() }))
+    };
 
     let actions = [
         Action::PutWithTtl(Value::default(), ttl),
@@ -172,7 +174,8 @@ fn data_commands() -> Vec<Command> {
         Command::Time(LogTime(9)),
         Command::Expire(vec![(LogTime(8), key())]),
         Command::Transact(transaction.into()),
-        sale,
+        sale(None),
+        sale(Some(ttl)),
     ];
     writes.into_iter().map(Command::Write).chain(others).collect()
 }

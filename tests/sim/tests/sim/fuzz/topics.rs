@@ -287,7 +287,7 @@ fn topic_commands() {
             Err(refusal) => Decision::NotDone(AbortReason::Refused(refusal)),
         };
         seeds.push(with_mode(1, &encode_step_result(&Ok(StepAnswer::Decided(decision, Vec::new())))));
-        let increments = vec![Increment { key: Key::new("total").unwrap(), by: -2, bounds: Bounds::NONE }];
+        let increments = vec![Increment { key: Key::new("total").unwrap(), by: -2, bounds: Bounds::NONE, ttl: None }];
         let transaction = Transaction { increments, topic: Some(Box::new(command)), ..Transaction::default() };
         seeds.push(with_mode(0, &encode_batch(&[Command::Transact(Box::new(transaction))])));
     }

@@ -276,9 +276,13 @@ fn transaction(client: &Client, parts: Parts) -> Transaction {
     for part in parts.delete {
         transaction = transaction.delete(part.key);
     }
-    for Increment { key, by, at_least, at_most, .. } in parts.increment {
+    for Increment { key, by, at_least, at_most, ttl } in parts.increment {
         let bound = |bound: Option<i64>| bound.map_or(Bound::Unbounded, Bound::Included);
-        transaction = transaction.increment_within(key, by, (bound(at_least), bound(at_most)));
+        let bounds = (bound(at_least), bound(at_most));
+        transaction = match ttl {
+            Some(ttl) => transaction.increment_with_ttl(key, by, bounds, Duration::from_millis(ttl)),
+            None => transaction.increment_within(key, by, bounds),
+        };
     }
     for part in parts.publish {
         transaction = transaction.publish(&client.topic(part.topic), part.value);

@@ -36,7 +36,7 @@ pub(crate) const STATEMENTS: &str = r#"Write one statement per line. Each get se
   get KEY
   put KEY VALUE [--ttl DURATION | --keep-ttl]
   del KEY
-  incr KEY BY [--at-least N] [--at-most N]
+  incr KEY BY [--at-least N] [--at-most N] [--ttl DURATION]
 
 The keys may be in different shards. # and a space begin a comment.
 'Single quotes' keep text as it is.
@@ -141,12 +141,14 @@ fn of_record(mut record: Record) -> Result<Step, String> {
         ("require-absent", None, None, None) => Step::require(&record.key()?, Revision(0)),
         ("get", None, None, None) => Step::get(&record.key()?),
         ("del", None, None, None) => Step::delete(&record.key()?),
-        ("incr", None, None, None) => {
+        ("incr", None, ttl, None) => {
             let by = by.ok_or("\"by\" is missing; write the number to add")?;
-            Step::increment(&record.key()?, by, at_least, at_most)
+            Step::increment(&record.key()?, by, at_least, at_most, ttl)
         }
         _ => {
-            return Err(format!("{name} has an extra field; only put has a value and ttl_ms, only require a revision"));
+            return Err(format!(
+                "{name} has an extra field; only put has a value, put and incr a ttl_ms, require a revision"
+            ));
         }
     };
     step.map_err(|error| error.message().to_owned())
@@ -295,8 +297,9 @@ mod tests {
 
     #[test]
     fn any_file_is_read_or_gets_a_place_in_it() {
-        let more = "incr n -7 --at-least 0\nput 'a b' \"\\u{20ac}\\xff\" --keep-ttl".to_owned();
-        let counted = r#"{"op":"incr","key":"n","by":-1}{"op":"put","key":"a","value":"","keep_ttl":true}"#.to_owned();
+        let more = "incr n -7 --at-least 0 --ttl 1h\nput 'a b' \"\\u{20ac}\\xff\" --keep-ttl".to_owned();
+        let counted =
+            r#"{"op":"incr","key":"n","by":-1,"ttl_ms":9}{"op":"put","key":"a","value":"","keep_ttl":true}"#.to_owned();
         let texts = [LINES.to_owned(), more, counted, OBJECTS.join("\n"), format!("[{}]", OBJECTS.join(",\n"))];
         let mut seeds = texts.map(String::into_bytes).to_vec();
         seeds.push(format!("\u{feff}{LINES}").encode_utf16().flat_map(u16::to_le_bytes).collect());

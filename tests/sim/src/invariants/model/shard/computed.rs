@@ -47,7 +47,7 @@ impl Shard {
         &self,
         increments: impl IntoIterator<Item = (usize, &'a Increment)>,
     ) -> Result<Vec<(Key, Value)>, AbortReason> {
-        let sum = |(index, Increment { key, by, bounds }): (usize, &Increment)| match counters::sum(
+        let sum = |(index, Increment { key, by, bounds, .. }): (usize, &Increment)| match counters::sum(
             self.entries.get(key).map(|old| &old.entry.value),
             *by,
             *bounds,
@@ -71,8 +71,19 @@ impl Shard {
         let sums = self.sums(transaction.increments.iter().enumerate())?;
         let result = transaction.topic.as_ref().map(|command| self.run_on_topic(command));
         let result = result.transpose().map_err(AbortReason::Refused)?;
-        let put = |(key, sum): &(Key, Value)| self.put(key, sum, self.entries.get(key).and_then(|old| old.deadline));
+        let put = |(key, sum): &(Key, Value)| {
+            let deadline = self.deadline_after_put(key, self.counter_lifetime(transaction, key));
+            self.put(key, sum, deadline)
+        };
         Ok((result, sums.iter().map(put).collect()))
+    }
+
+    /// Returns the lifetime with which the transaction writes its counter `key`. Only a new counter gets the TTL.
+    pub(super) fn counter_lifetime(&self, transaction: &Transaction, key: &Key) -> Lifetime {
+        match transaction.increments.iter().find(|increment| increment.key == *key) {
+            Some(Increment { ttl: Some(ttl), .. }) if !self.entries.contains_key(key) => Lifetime::For(*ttl),
+            _ => Lifetime::Kept,
+        }
     }
 
     fn run_on_topic(&mut self, command: &TopicCommand) -> Result<TopicResult, Refusal> {

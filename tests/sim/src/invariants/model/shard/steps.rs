@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use kv_core::{
     command::{
-        CommandOutcome, Lifetime, Transacted, Transaction,
+        CommandOutcome, Transacted, Transaction,
         two_phase::{
             AbortReason, Change, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
             StepOutcome,
@@ -121,7 +121,7 @@ impl Shard {
                     Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                     Some(None) if self.entries.contains_key(key) => Intent::Delete,
                     _ => match sums.iter().find(|(counter, _)| counter == key) {
-                        Some((_, sum)) => Intent::Put(sum.clone(), Lifetime::Kept),
+                        Some((_, sum)) => Intent::Put(sum.clone(), self.counter_lifetime(part, key)),
                         None => Intent::Keep,
                     },
                 };

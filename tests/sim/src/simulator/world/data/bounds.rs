@@ -27,6 +27,11 @@ impl DataClients {
         Bounds::new(at_least, at_most).expect("the bounds are equal if there are two")
     }
 
+    /// Returns `ttl` for half of the increments in transactions, if the run ever supports that.
+    pub(super) fn draw_counter_ttl(&mut self, ttl: Ttl) -> Option<Ttl> {
+        self.counter_ttl_rng.as_mut()?.bool().then_some(ttl)
+    }
+
     /// Sometimes returns a sale: a transaction that changes one or two counters within bounds, and puts an order. With
     /// a probability of `spread_percent`, its keys have different hash tags.
     pub(super) fn draw_sale(&mut self, spread_percent: u32, ttl: Ttl) -> Option<Transaction> {
@@ -42,7 +47,8 @@ impl DataClients {
         let mut counters = vec![(key(tag, 0), -by)];
         counters.extend((is_spread && rng.bool()).then_some((quota, by)));
 
-        let increment = |(key, by)| Increment { bounds: self.draw_bounds(&key, by), key, by };
+        let increment =
+            |(key, by)| Increment { bounds: self.draw_bounds(&key, by), key, by, ttl: self.draw_counter_ttl(ttl) };
         Some(Transaction {
             increments: counters.into_iter().map(increment).collect(),
             mutations: vec![Mutation { key: order, put: Some((self.value(1), self.lifetime(ttl, 2))) }],

@@ -113,12 +113,15 @@ impl World {
         let rng = &mut self.data.rng;
         let tag = rng.usize(..KEYS.0);
         let by = if rng.u32(..10) == 0 { i64::MAX - last as i64 } else { last as i64 };
-        let mut increments = vec![Increment { key: key(tag, 0), by, bounds: Bounds::NONE }];
+        let mut increments = vec![Increment { key: key(tag, 0), by, bounds: Bounds::NONE, ttl: None }];
         if rng.u32(..100) < self.plan.data.spread_percent {
             let key = key((tag + rng.usize(1..KEYS.0)) % KEYS.0, 0);
-            increments.push(Increment { key, by: -by, bounds: Bounds::NONE });
+            increments.push(Increment { key, by: -by, bounds: Bounds::NONE, ttl: None });
         }
         let ttl = Ttl::from_millis(rng.u64(1..=self.plan.data.ttl_millis_max)).expect("the plan's times are short");
+        for increment in &mut increments {
+            increment.ttl = self.data.draw_counter_ttl(ttl);
+        }
         self.transact(client, Transaction { increments, ..Transaction::default() });
         let action = Action::Renew(ttl);
         let condition = Condition::Always;

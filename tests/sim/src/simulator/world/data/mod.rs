@@ -116,6 +116,8 @@ pub(crate) struct DataClients {
     keeps_deadlines: bool,
     /// The random stream for the bounds of increments, or `None` if the run never supports bounds.
     bounds_rng: Option<Rng>,
+    /// The random stream that gives TTLs to the increments in transactions, or `None` if the run never supports them.
+    counter_ttl_rng: Option<Rng>,
 }
 
 impl DataClients {
@@ -141,6 +143,8 @@ impl DataClients {
             is_after_loss: false,
             bounds_rng: (plan.members.newest() >= kv_core::level::Level::BOUNDED_INCREMENTS)
                 .then(|| plan.stream("bounds")),
+            counter_ttl_rng: (plan.members.newest() >= kv_core::level::Level::EXPIRING_INCREMENTS)
+                .then(|| plan.stream("counter TTLs")),
             keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::KEPT_DEADLINES,
         }
     }
@@ -311,6 +315,12 @@ impl World {
                             let ttl = put.as_ref().and_then(|(_, lifetime)| lifetime.ttl());
                             ttl.into_iter()
                                 .for_each(|ttl| self.data.expiry.record_ttl(key.clone(), ttl, called.micros));
+                        }
+                        for increment in &transaction.increments {
+                            let exists = self.data.versions.of(&increment.key).last().is_some_and(|last| last.exists());
+                            if let Some(ttl) = increment.ttl.filter(|_| !exists) {
+                                self.data.expiry.record_ttl(increment.key.clone(), ttl, called.micros);
+                            }
                         }
                     }
                     Err(what) => self.fail(atomic::NAME, what),

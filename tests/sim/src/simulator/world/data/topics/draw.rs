@@ -128,7 +128,7 @@ impl CallGenerator<'_> {
     fn with_writes(&mut self, action: TopicAction) -> Transaction {
         let mut transaction = self.command(action);
         let by = self.number as i64;
-        let increment = |key| Increment { key, by, bounds: Bounds::NONE };
+        let increment = |key| Increment { key, by, bounds: Bounds::NONE, ttl: None };
         if self.rng.bool() {
             let tag = ring::hash_tag(self.partition.head().as_bytes()).escape_ascii();
             transaction.increments.push(increment(Key::new(format!("{{{tag}}}total")).expect("it is short")));
