@@ -1,6 +1,7 @@
 //! An application with an embedded kv node, which it uses to count its own runs in a data directory.
 //!
-//! `cargo run -p kv-server --example embedded_node DIRECTORY`
+//! `cargo run -p kv-server --example embedded_node DIRECTORY --init` creates the store. Leave `--init` out of later
+//! runs.
 
 use std::{error::Error, path::PathBuf};
 
@@ -8,7 +9,6 @@ use kv_client::{Client, NodeId};
 use kv_server::{Config, Ending, Server};
 
 async fn work(server: &Server) -> kv_client::Result<()> {
-    server.ready().await;
     let client = Client::connect(format!("kv://{}", server.addresses().client)).await?;
     println!("run {}", client.increment("runs", 1).await?);
     client.close().await
@@ -23,6 +23,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     config.peer_listen = Some("127.0.0.1:0".to_owned());
     config.memory_bytes = Some(256 << 20);
     let server = Server::start(config)?;
+
+    // A node never creates a cluster by itself, so a wrong directory can't pass for an empty store.
+    if std::env::args_os().any(|argument| argument == "--init") {
+        server.init().await?;
+    }
 
     // A failed node doesn't restart itself, so cancel the work if the node stops.
     let worked = tokio::select! {

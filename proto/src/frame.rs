@@ -201,6 +201,8 @@ without_long_lists!(
     TopologyResponse,
     ChangeNodeRequest,
     ChangeNodeResponse,
+    InitRequest,
+    InitResponse,
     InviteRequest,
     InviteResponse,
     JoinRequest,

@@ -114,6 +114,8 @@ methods! {
     WatchTopology { path: "/kv.v1.Cluster/WatchTopology", label: "other", effect: Read, need: Any, peers: Never }
     /// Returns a node's status.
     Status { path: "/kv.v1.Cluster/Status", label: "other", effect: Read, need: Monitor, peers: Members }
+    /// Creates a new cluster from initial nodes that are waiting for that.
+    Init { path: "/kv.v1.Cluster/Init", label: "other", effect: Write, need: Admin, peers: Never }
     /// Transfers a shard's leadership to another node.
     TransferLeader { path: "/kv.v1.Cluster/TransferLeader", label: "other", effect: Write, need: Admin, peers: Never }
     /// Changes a member's state, for example to drain or remove the node.

@@ -20,6 +20,7 @@ use crate::{
     },
     net::{
         dial::{dialer::Dialer, tls::Tls},
+        topology::init::init,
         transport::resolve,
     },
 };
@@ -314,6 +315,26 @@ impl ClientBuilder {
         // Report invalid certificates now rather than on the first call.
         Dialer::new(&self.settings.dial)?;
         Ok(Client { backend: Backend::of_cluster(self.settings, None) })
+    }
+
+    /// Creates a new cluster from nodes that are waiting for `kv init`. The endpoints must include one of the initial
+    /// nodes, and all of those must run. Returns `true` once the cluster exists, or `false` if it already did.
+    ///
+    /// Call it when the cluster is installed, and not whenever your application starts. Otherwise, nodes that have lost
+    /// their directories would serve a new, empty cluster.
+    ///
+    /// # Errors
+    /// Fails with `Unavailable` if there is no cluster after the [deadline](Self::deadline); the message says what the
+    /// nodes are waiting for. Fails with `WrongCluster` if they wait to form different clusters, and otherwise like
+    /// [`ClientBuilder::connect`]. It is safe to repeat the call.
+    pub async fn init(&self) -> Result<bool> {
+        self.check()?;
+        // A new cluster can't have the expected id.
+        if self.settings.dial.cluster.is_some() {
+            return self.clone().connect().await.map(|_| false);
+        }
+        let dialer = Dialer::new(&self.settings.dial)?;
+        init(&self.settings.dial.endpoints, &dialer, self.settings.deadline.min(TIMEOUT_MAX)).await
     }
 
     fn check(&self) -> Result<()> {

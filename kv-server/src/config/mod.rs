@@ -59,20 +59,14 @@ pub struct Config {
     /// joining, the node uses these addresses only while it can't reach some of its peers.
     pub join: Vec<String>,
     /// Peer addresses of the initial nodes, as an alternative to setting `node`, `members` and `join`. Every node gets
-    /// the same list. The listed nodes bootstrap the cluster, and all other nodes join it. A node that starts with an
+    /// the same list. `init` creates the cluster from the listed nodes, and all others join it. A node that starts with an
     /// empty data directory at the address of an unresponsive member replaces that member.
     pub peers: Vec<String>,
     /// The id of the only cluster that this node may belong to. If set, the node never bootstraps a new cluster.
-    ///
-    /// Required if `peers` or `members` lists only this node, once the cluster has nodes in other processes or is about
-    /// to get them. Without it, such a node admits no new nodes, and doesn't start in a cluster that has already grown.
     pub cluster_id: Option<ClusterId>,
-    /// Whether the node belongs to a `TestCluster`, which can grow from one node without `cluster_id`.
-    #[doc(hidden)]
-    pub is_in_test_cluster: bool,
-    /// Whether to check for an existing cluster before bootstrapping a new one. If set, a node that has `members` and
-    /// an empty data directory first waits up to 1.5 s, and fails if a member of an existing cluster connects to it.
-    /// Set this if other nodes may join the cluster later.
+    /// Whether a node that has `members` and an empty data directory waits up to 1.5 s after its start before it accepts
+    /// `init`, so that the members of an existing cluster have time to connect to it. Set this if other nodes may join
+    /// the cluster later.
     pub listens_before_founding: bool,
     /// Whether to keep the cluster's feature level from rising until an administrator finishes the upgrade.
     pub hold_level: bool,
@@ -139,7 +133,8 @@ pub struct Config {
     /// connection that has stopped reading. If 0, the limit is derived from `memory_bytes`.
     pub unread_bytes_max: usize,
     /// Maximum number of client connections. At the limit, connections without an in-flight call are closed to admit
-    /// new ones. If there are no such idle connections, new connections are rejected.
+    /// new ones, and then those of an address that holds more than half of all connections. If there are none of either
+    /// kind, new connections are rejected.
     pub connections_max: usize,
     /// Maximum number of connections to the HTTP port. `None` means 256 or, with `http_data`, one per 128 KiB of the
     /// memory budget, up to 10,000.
@@ -163,7 +158,6 @@ impl Config {
             join: Vec::new(),
             peers: Vec::new(),
             cluster_id: None,
-            is_in_test_cluster: false,
             listens_before_founding: false,
             hold_level: false,
             peer_address: None,
@@ -241,18 +235,6 @@ impl Config {
         let mut contacts: Vec<_> = self.join.iter().chain(self.members.values()).cloned().collect();
         contacts.retain(|address| Some(address.as_str()) != self.own_address());
         contacts
-    }
-
-    /// Returns whether the node must stay the only host of its cluster, because with an empty data directory it would
-    /// bootstrap a cluster without needing any other node. If it lost its disk while the other hosts were down, a
-    /// second cluster would then serve at its address.
-    pub(crate) fn must_stay_alone(&self) -> bool {
-        let lists_only_itself = match &self.peers[..] {
-            [] => self.members.len() == 1,
-            [only] => self.peer_address.as_ref() == Some(only),
-            _ => false,
-        };
-        lists_only_itself && self.cluster_id.is_none() && !self.is_in_test_cluster
     }
 
     /// Returns whether puts must leave enough free disk space for a compaction. This defaults to false if the operator

@@ -51,6 +51,9 @@ use crate::{
     telemetry::{audit::Writer, metrics::LOG_LINES_LOST},
 };
 
+/// How often [`Server::init`] repeats its request.
+const INIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The addresses that a server listens on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
@@ -80,8 +83,8 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    /// Binds the ports and starts the node. The node serves requests once the cluster is bootstrapped and its shards
-    /// have leaders.
+    /// Binds the ports and starts the node. The node serves requests once its shards have leaders. A new cluster also
+    /// needs one call of [`Server::init`].
     ///
     /// # Errors
     /// Fails if the configuration is invalid, an address can't be bound, or the data directory can't be used.
@@ -162,7 +165,6 @@ impl Server {
         let (open_now, open): (OpenAtStart, _) = match entry.membership()? {
             Some(membership) => {
                 membership.check_host(&shared, &data)?;
-                membership.check_may_have_peers(&shared)?;
                 (Box::new(move || open(membership).map(Some)), None)
             }
             None => (Box::new(|| Ok(None)), Some(open)),
@@ -257,6 +259,34 @@ impl Server {
     #[must_use]
     pub fn unready(&self) -> Option<String> {
         self.shared.lifecycle.unready()
+    }
+
+    /// Creates a new cluster, as `kv init` does, and waits until this node belongs to it. Call it on any one of the
+    /// initial nodes; it waits until all of them run. It changes nothing if the cluster exists.
+    ///
+    /// Call it when your application is installed, and not at every start. Otherwise, nodes that have lost their
+    /// directories would serve a new, empty cluster.
+    ///
+    /// # Errors
+    /// Fails if the node stops, or if the first initial node's directory is replaced during the call.
+    pub async fn init(&self) -> Result<(), Failure> {
+        let mut token = None;
+        while self.shared.identity.cluster().is_none() {
+            match self.ending() {
+                Some(Ending::Failed(failure)) => return Err(failure),
+                Some(_) => return Err(Failure::new(Trouble::Internal, "the node stopped before it had a cluster")),
+                None => {}
+            }
+            if let Some(current) = self.shared.inbox.init(token).await
+                && *token.get_or_insert(current) != current
+            {
+                let message =
+                    "the first initial node's directory was replaced meanwhile; check it, and call `init` again";
+                return Err(Failure::new(Trouble::DataDirectory, message));
+            }
+            tokio::time::sleep(INIT_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Waits until the server is ready to serve requests or has stopped.

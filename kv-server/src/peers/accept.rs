@@ -131,18 +131,6 @@ impl PeerService {
             return Err(error_to_status(&error));
         }
 
-        // The error is transient, so the caller joins as soon as the host has been restarted with the flag.
-        let host = self.shared.host.first().unwrap_or_else(|| Arc::clone(&self.shared));
-        if host.identity.must_stay_alone && !request.get_ref().forwarded {
-            let message = format!(
-                "the cluster can't grow until node {} is restarted with `--cluster-id {cluster}`. Without that option, \
-                 it would bootstrap a second cluster if it lost its disk",
-                host.identity.node()
-            );
-            host.identity.growth_warning.call_once(|| tracing::warn!(reason = %message, "a new node was not admitted"));
-            return Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, message)));
-        }
-
         let joined = membership::join(&self.shared, request.into_inner()).await;
         joined.map(Response::new).map_err(|error| error_to_status(&error))
     }

@@ -1,7 +1,7 @@
 //! The identity of this node and of the cluster it belongs to.
 
 use std::sync::{
-    Mutex, Once, OnceLock,
+    Mutex, OnceLock,
     atomic::{AtomicU64, Ordering},
 };
 
@@ -36,10 +36,6 @@ pub(crate) struct NodeIdentity {
     pub(crate) has_peer_list: bool,
     /// The cluster id given with `--cluster-id`, if any.
     wanted_cluster: Option<ClusterId>,
-    /// Whether the node must stay the only host of its cluster. See [`Config::must_stay_alone`].
-    pub(crate) must_stay_alone: bool,
-    /// Limits the warning about nodes that were not admitted for that reason to one, since they keep retrying.
-    pub(crate) growth_warning: Once,
     /// The incarnation (random id) of the data directory. It can change until the cluster is bootstrapped.
     incarnation: Mutex<Incarnation>,
     cluster: OnceLock<Cluster>,
@@ -56,8 +52,6 @@ impl NodeIdentity {
             level: config.settings.level,
             has_peer_list: !config.peers.is_empty(),
             wanted_cluster: config.cluster_id,
-            must_stay_alone: config.must_stay_alone(),
-            growth_warning: Once::new(),
             incarnation: Mutex::default(),
             cluster: OnceLock::new(),
             bootstrapped: CancellationToken::new(),

@@ -21,7 +21,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     inbox,
     io::{Answer, Input, Operation, Request},
-    types::{ClusterId, NodeId, Time},
+    types::{ClusterId, Incarnation, NodeId, Time},
 };
 use tokio::sync::{Notify, oneshot};
 
@@ -58,6 +58,8 @@ pub(crate) enum Event {
     Admitted(Box<Admittance>),
     /// A member of the given cluster sent a handshake to this node, which has no cluster yet.
     MemberHandshake(ClusterId),
+    /// An operator's request to create the cluster. See [`Inbox::init`].
+    Init(Option<Incarnation>, oneshot::Sender<Option<Incarnation>>),
     /// A request for the node's status report.
     Status(oneshot::Sender<Report>),
 }
@@ -170,6 +172,14 @@ impl Inbox {
         }
     }
 
+    /// Asks the node to create its cluster, if `token` is given. Returns the token that the node accepted when the request
+    /// arrived, or `None` if it accepted none or didn't respond in time.
+    pub(crate) async fn init(&self, token: Option<Incarnation>) -> Option<Incarnation> {
+        let (asked, answered) = oneshot::channel();
+        self.push(Event::Init(token, asked));
+        tokio::time::timeout(REPORT_TIMEOUT, answered).await.ok()?.ok()?
+    }
+
     /// Enqueues a poll for a watch. Polls are never rejected.
     pub(crate) fn poll(&self, poll: Box<Poll>) {
         lock(&self.polls).push_back(poll);
@@ -273,8 +283,6 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
     use kv_core::{
         inbox::Limits,
@@ -306,7 +314,7 @@ mod tests {
         let mut taken = Vec::new();
         assert!(!inbox.take(Time(0), &mut taken));
         assert!(taken.len() >= turn_inputs_max);
-        assert_matches!(taken[0], Event::Input(Input::Tick), "load does not keep a tick waiting");
+        assert!(matches!(taken[0], Event::Input(Input::Tick)), "load does not keep a tick waiting");
         assert!(inbox.push_requests(vec![request()]).is_ok(), "a turn makes room");
     }
 

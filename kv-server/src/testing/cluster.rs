@@ -81,6 +81,9 @@ impl TestCluster {
         mut change: impl FnMut(&mut Config),
     ) -> Result<Self, Failure> {
         let cluster = Self::launch(nodes, data, &mut change)?;
+        if let Some(first) = cluster.nodes.values().find_map(|slot| slot.server.as_ref()) {
+            first.init().await?;
+        }
         cluster.ready().await?;
         Ok(cluster)
     }
@@ -119,7 +122,6 @@ impl TestCluster {
             let mut config = Config::new(id, members.clone(), &directories[&id]);
             config.http_listen = Some(LOOPBACK.to_owned());
             config.links = cluster.links.clone();
-            config.is_in_test_cluster = true;
             config.memory_bytes = Some(budget_bytes(members.len()));
             change(&mut config);
             let http =

@@ -102,6 +102,7 @@ async fn members_share_the_http_port_and_the_directory_and_end_together() {
         Client::builder().endpoints(endpoints).deadline(TIMEOUT).connect().await.unwrap()
     };
     let host = Host::start(config.clone(), 2).unwrap();
+    host.first().init().await.unwrap();
     let client = connect(&host).await;
     let http = host.first().addresses();
     write_all(&client, 0..30).await;

@@ -1390,6 +1390,22 @@ pub struct AcceptPlanRequest {
 /// Confirms that automatic node replacement and shard splitting are enabled.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptPlanResponse {}
+/// A request to create a new cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitRequest {
+    /// The first token that Init returned. A token creates at most one cluster, so a retry is safe even if the nodes have
+    /// lost their disks in the meantime. A request without a token changes nothing.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub token: ::prost::bytes::Bytes,
+}
+/// The state of a node that was asked to create a cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitResponse {
+    /// The token for the next request. Empty if the node has a cluster, or is not ready to create one; Status gives the
+    /// reason.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub token: ::prost::bytes::Bytes,
+}
 /// A request to allow new nodes on a given host to join the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InviteRequest {
@@ -1816,6 +1832,26 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "Status"));
             self.inner.unary(req, path, codec).await
         }
+        /// Creates a new cluster, as `kv init` does. Can be sent to any initial node, and has no effect on a node that has a
+        /// cluster. Call it without a token until it returns one, and then with that token until Topology succeeds.
+        pub async fn init(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InitRequest>,
+        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Cluster/Init");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "Init"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Transfers a shard's leadership to another replica. Must be sent to the node that leads the shard.
         pub async fn transfer_leader(
             &mut self,
@@ -2026,6 +2062,12 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
+        /// Creates a new cluster, as `kv init` does. Can be sent to any initial node, and has no effect on a node that has a
+        /// cluster. Call it without a token until it returns one, and then with that token until Topology succeeds.
+        async fn init(
+            &self,
+            request: tonic::Request<super::InitRequest>,
+        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status>;
         /// Transfers a shard's leadership to another replica. Must be sent to the node that leads the shard.
         async fn transfer_leader(
             &self,
@@ -2281,6 +2323,49 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Cluster/Init" => {
+                    #[allow(non_camel_case_types)]
+                    struct InitSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::InitRequest>
+                    for InitSvc<T> {
+                        type Response = super::InitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::init(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InitSvc(inner);
                         let codec = crate::frame::FrameCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

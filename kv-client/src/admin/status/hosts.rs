@@ -44,14 +44,13 @@ impl Layout {
     #[must_use]
     pub fn command_to_add_node(&self) -> String {
         // Leave out unresponsive nodes. The new node may reuse such an address, and a node that is listed in its own
-        // `--peers` could bootstrap a new cluster.
+        // `--peers` would wait for `kv init` if the others are down.
         let hosts = self.nodes.iter().filter(|node| node.node == node.host && !node.is_silent());
         let peers: Vec<_> = hosts.take(3).map(|node| kv_common::text::shown(node.peer_address.as_bytes())).collect();
         let peers = if peers.is_empty() { "HOST:PORT".to_owned() } else { peers.join(",") };
-        let first = if self.hosts().len() == 1 { "; the first node must run with --cluster-id" } else { "" };
         format!(
             "`kv-server serve --peers {peers} --peer HOST:PORT --client HOST:PORT --data DIR` (plus TLS or --insecure, like \
-             the others{first})"
+             the others)"
         )
     }
 

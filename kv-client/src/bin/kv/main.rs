@@ -29,7 +29,7 @@ use output::{Output, exit::Exit};
 fn main() -> std::process::ExitCode {
     let command = Args::command();
     let arguments = args::dashed_values::normalize_arguments(&command, std::env::args_os());
-    let matches = match variables::parse(&command, arguments) {
+    let matches = match variables::parse(&command, arguments, context::ignores_variable) {
         Ok(matches) => matches,
         Err(error) if context::shows_token(&error.to_string()) => return context::token_as_argument().report(),
         Err(error) if error.use_stderr() && arguments_have_controls() => {
@@ -59,7 +59,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
     args::dashed_values::check_dash(matches, &Vec::from_iter(std::env::args_os())).map_err(Exit::Usage)?;
 
     let mut args = Args::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
-    if !matches!(args.command, Command::Context(_) | Command::Completion { .. } | Command::Man { .. }) {
+    if context::needs_cluster(matches) {
         context::resolve(&mut args.common, matches).map_err(|exit| {
             Exit::Status(exit.code(), exit.message().map(|text| variables::explain(&text, &Args::command(), matches)))
         })?;
@@ -108,6 +108,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         Command::Undo(wanted) => commands::backup::undo::run(&args.common, wanted, &output).await,
         Command::Restore(wanted) => commands::backup::restore::run(&args.common, wanted, &output).await,
 
+        Command::Init(wanted) => commands::cluster::init::run(&args.common, wanted, &output).await,
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Doctor(wanted) => doctor::run(&args.common, wanted, &output).await,
         Command::Config(command) => config::run(&args.common, command, &output).await,

@@ -177,13 +177,13 @@ fn describe_failures(reasons: &BTreeMap<&str, NotConnected>) -> Vec<String> {
     descriptions.iter().map(|(reason, endpoints)| format!("{}: {reason}", endpoints.join(", "))).collect()
 }
 
-fn is_denial(reason: &NotConnected) -> bool {
+pub(super) fn is_denial(reason: &NotConnected) -> bool {
     matches!(reason, NotConnected::Denied(_) | NotConnected::Plain)
 }
 
 /// Builds the error for a failed cluster discovery, in which no seed address returned a shard map. `given` is the time
 /// that the discovery was allowed to take.
-fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given: Duration) -> Error {
+pub(super) fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given: Duration) -> Error {
     // Round up to recover the caller's timeout, a little of which elapsed before `discover` started.
     let given = Duration::from_millis(given.as_micros().div_ceil(1_000).max(1).try_into().unwrap_or(u64::MAX));
     let descriptions = describe_failures(reasons);

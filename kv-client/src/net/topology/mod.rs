@@ -3,5 +3,6 @@
 
 mod addresses;
 pub(crate) mod discovery;
+pub(crate) mod init;
 pub(crate) mod refresh;
 pub(crate) mod routing;

@@ -177,9 +177,7 @@ pub(crate) async fn request_map(
         let answer = answer.map_err(|status| describe(&status))?.into_inner();
         match (convert::cluster(&answer.cluster), answer.map) {
             (Some(cluster), Some(map)) => Ok(MapResponse { cluster, node: NodeId(answer.node), map }),
-            _ => Err(NotConnected::Unreachable(
-                "it has no shard map yet: the cluster is bootstrapping, which needs all its members".to_owned(),
-            )),
+            _ => Err(NotConnected::Unreachable("it responded without a shard map".to_owned())),
         }
     };
     match timeout(dialer.timeout, query).await {

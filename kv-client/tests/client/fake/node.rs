@@ -286,6 +286,10 @@ impl Cluster for Service {
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
+    async fn init(&self, _: Request<v1::InitRequest>) -> Result<Response<v1::InitResponse>, Status> {
+        Ok(Response::new(v1::InitResponse::default()))
+    }
+
     async fn invite(&self, _: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
         Err(Status::unimplemented("these nodes have no TLS"))
     }

@@ -14,6 +14,8 @@ use crate::model::{
 pub enum BootstrapMessage {
     /// Announces that the sender has no bootstrap record yet.
     Announcement(Announcement),
+    /// Passes an operator's `kv init` on to the member with the lowest id, whose incarnation it names.
+    Init(Incarnation),
     /// Offers the bootstrap record to a member that the record lists.
     Offer(BootstrapRecord),
     /// Informs a node that is trying to bootstrap that the existing cluster rejects it.
@@ -89,6 +91,10 @@ impl BootstrapMessage {
                 put_bytes(&mut out, announcement.zone.as_bytes());
                 put_varint(&mut out, u64::from(announcement.weight));
             }
+            Self::Init(token) => {
+                put_u8(&mut out, TAG_INIT);
+                put_u128(&mut out, token.0);
+            }
             Self::Offer(record) => {
                 put_u8(&mut out, TAG_OFFER);
                 put_bytes(&mut out, &record.encode());
@@ -120,6 +126,7 @@ impl BootstrapMessage {
 
         let message = match reader.u8()? {
             TAG_ANNOUNCEMENT => Self::Announcement(decode_announcement(&mut reader)?),
+            TAG_INIT => Self::Init(Incarnation(reader.u128()?)),
             TAG_OFFER => Self::Offer(BootstrapRecord::decode(&reader.bytes()?)?),
             tag @ TAG_WIPED..=TAG_OTHER_CONFIGURATION => {
                 let incarnation = Incarnation(reader.u128()?);
@@ -145,6 +152,7 @@ const TAG_OFFER: u8 = 2;
 const TAG_WIPED: u8 = 3;
 const TAG_NOT_NAMED: u8 = 4;
 const TAG_OTHER_CONFIGURATION: u8 = 5;
+const TAG_INIT: u8 = 6;
 
 fn decode_announcement(reader: &mut Reader) -> Result<Announcement, CodecError> {
     Ok(Announcement {
@@ -179,6 +187,7 @@ mod tests {
         for message in [
             BootstrapMessage::Announcement(Announcement { lowest: None, ..announcement.clone() }),
             BootstrapMessage::Announcement(announcement),
+            BootstrapMessage::Init(Incarnation(5)),
             BootstrapMessage::Offer(record(3, 12, 3)),
             refusal(BootstrapRefusal::Wiped { known: Incarnation(8) }),
             refusal(BootstrapRefusal::NotNamed { cluster: ClusterId(7) }),

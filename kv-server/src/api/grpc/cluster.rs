@@ -11,7 +11,7 @@ use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
     shard_map::{CheckedMap, ShardMap, Standing},
-    types::{MapVersion, NodeId, RequestId, ShardId},
+    types::{Incarnation, MapVersion, NodeId, RequestId, ShardId},
     users::Need,
 };
 use kv_proto::v1;
@@ -25,7 +25,7 @@ use crate::{
         membership::{self, AdminOperation},
         policy, status, user_store,
     },
-    convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since},
+    convert::{durability_to_wire, error_to_status, id_from_wire, id_to_wire, map_to_wire_since},
     shared::Shared,
     support::clock,
     telemetry::metrics::Method,
@@ -80,6 +80,20 @@ impl ClusterService {
             vitals.prefixes.retain(|busy| caller.is_permitted(&self.shared.security, Need::Read(&busy.prefix)));
         }
         Ok(Response::new(status))
+    }
+
+    pub(super) async fn init(self: Arc<Self>, request: Request<v1::InitRequest>) -> Answer<v1::InitResponse> {
+        let caller = Caller::of(request.extensions());
+        let token = &request.get_ref().token;
+        let what = (!token.is_empty() && self.shared.identity.cluster().is_none()).then_some("create the cluster");
+        let mut current = None;
+        let init = async {
+            let token = (!token.is_empty()).then(|| id_from_wire(token, "the token")).transpose()?;
+            current = self.shared.inbox.init(token.map(Incarnation)).await;
+            Ok(())
+        };
+        self.change_with_audit(&caller, what, false, init).await?;
+        Ok(Response::new(v1::InitResponse { token: current.map_or_default(|token| id_to_wire(token.0)) }))
     }
 
     pub(super) async fn transfer_leader(

@@ -147,6 +147,7 @@ fn cluster_routes(router: Router, shared: &Arc<Shared>) -> Router {
         .unary(Method::SplitShard, ClusterService::split_shard)
         .unary(Method::AcceptPlan, ClusterService::accept_plan)
         .unary(Method::ChangePolicy, ClusterService::change_policy)
+        .unary(Method::Init, ClusterService::init)
         .unary(Method::Invite, ClusterService::invite)
         .finish()
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kv_core::{
     bootstrap::{BootstrapMessage, BootstrapOutput, BootstrapParams, BootstrapRecord, BootstrapSettings, Bootstrapper},
     shard_map::NodeDescription,
-    types::{ClusterId, NodeId},
+    types::{ClusterId, Incarnation, NodeId},
 };
 
 use crate::{
@@ -111,6 +111,16 @@ impl BootstrapDriver {
         self.perform(outputs, peers)
     }
 
+    pub(super) fn init_token(&self) -> Option<Incarnation> {
+        self.bootstrapper.init_token()
+    }
+
+    /// Handles an operator's request to create the cluster. Returns `true` if that completed the bootstrap.
+    pub(super) fn init(&mut self, token: Incarnation, peers: &Peers) -> bool {
+        let outputs = self.bootstrapper.init(token);
+        self.perform(outputs, peers)
+    }
+
     /// Handles a bootstrap message from another node. Returns `true` if that completed the bootstrap.
     pub(super) fn message(&mut self, from: NodeId, message: BootstrapMessage, peers: &Peers) -> bool {
         let outputs = self.bootstrapper.message(from, message);
@@ -143,10 +153,10 @@ impl BootstrapDriver {
                     }
                     BootstrapOutput::Waiting(reason) => {
                         let addresses = &self.shared.view.addresses;
-                        let reason = if self.bootstrapper.is_in_initial_wait() {
-                            addresses.with_known_cause(reason)
-                        } else {
+                        let reason = if self.bootstrapper.awaits_other_nodes() {
                             addresses.with_likely_cause(reason)
+                        } else {
+                            addresses.with_known_cause(reason)
                         };
                         tracing::info!(%reason, "the cluster is not bootstrapped yet");
                         self.shared.lifecycle.set_unready(Some(reason));

@@ -75,26 +75,6 @@ impl Membership {
         if is_there { Ok(()) } else { Err(Failure::new(Trouble::DataDirectory, message)) }
     }
 
-    /// Checks that a node that [must stay alone](crate::Config::must_stay_alone) is the only host of its cluster.
-    ///
-    /// # Errors
-    /// Fails with a message that names the option to add if the cluster has another host.
-    pub(crate) fn check_may_have_peers(&self, shared: &Shared) -> Result<(), Failure> {
-        let has_other_hosts = match &self.map {
-            Some(map) => map.nodes.iter().any(|other| map.members.hosts.of(other.node) != self.node),
-            None => self.record.members.len() > 1,
-        };
-        if !(shared.identity.must_stay_alone && has_other_hosts) {
-            return Ok(());
-        }
-        let message = format!(
-            "this node's cluster has other nodes, but its options list only itself, so it would bootstrap a second \
-             cluster if it lost its disk. Start it with `--cluster-id {}`. Its data is intact",
-            self.record.cluster_id()
-        );
-        Err(Failure::new(Trouble::Configuration, message))
-    }
-
     /// Returns the cluster information that is shared among the node's tasks.
     pub(crate) fn cluster(&self) -> Cluster {
         Cluster { id: self.record.cluster_id(), record: self.record.clone(), admitted: self.admitted }

@@ -1,7 +1,7 @@
 //! How a node becomes part of a cluster: it either bootstraps one together with other nodes, or joins an existing one.
 //!
 //! The data directory determines which. A node with an empty directory joins if its configuration lists nodes to
-//! contact, and otherwise takes part in a bootstrap. A node that already has an identity continues the way it started,
+//! contact, and otherwise waits for `kv init`. A node that already has an identity continues the way it started,
 //! and uses the configured addresses only as hints for finding members. The one exception is a node listed in
 //! `--peers`, which switches to joining if it learns that the cluster already exists.
 
@@ -15,7 +15,7 @@ use kv_common::text::shown_path;
 use kv_core::{
     bootstrap::{Admittance, BootstrapMessage},
     shard_map::NodeDescription,
-    types::{ClusterId, NodeId},
+    types::{ClusterId, Incarnation, NodeId},
 };
 
 use crate::{
@@ -114,6 +114,18 @@ impl ClusterEntry {
             *self = Self::Joining(joining);
         }
         is_member
+    }
+
+    /// Returns the token with which [`Self::init`] would create the cluster, if the node is ready for that.
+    pub(crate) fn init_token(&self) -> Option<Incarnation> {
+        let Self::Bootstrap(bootstrap) = self else { return None };
+        bootstrap.init_token()
+    }
+
+    /// Handles an operator's request to create the cluster. Returns `true` if the node may now start as a member.
+    pub(crate) fn init(&mut self, token: Incarnation, peers: &Peers) -> bool {
+        let Self::Bootstrap(bootstrap) = self else { return false };
+        bootstrap.init(token, peers)
     }
 
     /// Records that a member of the existing cluster `cluster` sent this node a handshake.

@@ -306,6 +306,12 @@ impl EventLoop {
                 self.open_node_if_member(is_member);
             }
             Event::MemberHandshake(cluster) => self.entry.on_member_handshake(cluster),
+            Event::Init(token, asked) => {
+                // The receiver may have stopped waiting.
+                let _gone = asked.send(self.entry.init_token());
+                let is_member = token.is_some_and(|token| self.entry.init(token, &self.peers));
+                self.open_node_if_member(is_member);
+            }
 
             Event::Status(asked) => {
                 // The receiver may have stopped waiting.

@@ -236,6 +236,12 @@ impl Running {
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
+/// Creates the cluster of the waiting node at `address`, and connects to it.
+async fn init(address: &str) -> kv_client::Client {
+    assert!(kv_client::Client::builder().endpoints([address]).deadline(TIMEOUT).init().await.unwrap());
+    connect(address).await
+}
+
 async fn connect(address: &str) -> kv_client::Client {
     kv_client::Client::builder().endpoints([address.to_owned()]).deadline(TIMEOUT).connect().await.unwrap()
 }
@@ -251,7 +257,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
     };
     let serve = |client: &str| Running::serve(&arguments(client).iter().map(String::as_str).collect::<Vec<_>>());
     let (mut running, address, _errors) = serve("127.0.0.1:0");
-    let client = connect(&address).await;
+    let client = init(&address).await;
 
     // Async writes are acknowledged before they reach the disk, so at any moment some are not yet committed.
     let acknowledged = RefCell::new(Vec::new());
@@ -304,7 +310,7 @@ async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal
     // Stdout is already closed. Close the reading end of stderr too.
     drop(reader);
     running.signal("-HUP");
-    let client = connect(&addresses[0]).await;
+    let client = init(&addresses[0]).await;
     for number in 0..20 {
         client.put("hello", number.to_string()).await.unwrap();
     }
@@ -318,7 +324,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     let directory = tempfile::tempdir().unwrap();
     let (reader, writer) = io::pipe().unwrap();
     let (mut running, addresses) = Running::serve_into(&single_node_args(directory.path()), writer);
-    let client = connect(&addresses[0]).await;
+    let client = init(&addresses[0]).await;
 
     // The node logs at trace level and nothing reads the pipe, so it eventually drops log lines.
     while lines_lost(&addresses[2]) == 0 {
@@ -386,12 +392,8 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
     let cluster = format!("1={first}");
     let bootstrap_args =
         ["--node", "1", "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2", "--data", &one];
-    let (alone, addresses) = Running::serve_into(&bootstrap_args, Stdio::null());
-    let client = connect(&addresses[0]).await;
-    client.put("key", "first").await.unwrap();
-    let id = client.status().await.unwrap().cluster.to_string();
-    drop(alone);
-    let (_first, _) = Running::serve_into(&[&bootstrap_args[..], &["--cluster-id", &id]].concat(), Stdio::null());
+    let (_first, addresses) = Running::serve_into(&bootstrap_args, Stdio::null());
+    init(&addresses[0]).await.put("key", "first").await.unwrap();
     let joins = ["--join", &first, "--peer", &second, "--client", "127.0.0.1:0", "--data"];
     let data = path("two");
     for value in ["a", "b"] {
@@ -426,7 +428,7 @@ async fn a_second_signal_exits_immediately() {
 
     let (one, address, errors) = serve("1");
     let (two, _, other_errors) = serve("2");
-    let client = connect(&address).await;
+    let client = init(&address).await;
     client.put("hello", "world").await.unwrap();
 
     let leader = loop {

@@ -1,9 +1,9 @@
-//! Tests that a node that could bootstrap a cluster alone never belongs to a cluster with other hosts.
+//! Tests `init`, and the growth of a cluster that began with one node.
 
 use std::net::TcpListener;
 
 use kv_core::types::NodeId;
-use kv_server::{Failure, Host, Listeners, Server, Trouble, testing::until};
+use kv_server::{Failure, Listeners, Server, testing::until};
 use tempfile::TempDir;
 
 use super::*;
@@ -48,87 +48,95 @@ async fn connect(server: &Server) -> Client {
     Client::builder().endpoints([server.addresses().client.to_string()]).deadline(TIMEOUT).connect().await.unwrap()
 }
 
-/// Waits until `joiner` reports that it is not admitted without `flag`.
-async fn is_rejected(joiner: &Server, flag: &str) {
-    until(async || {
-        assert_eq!(joiner.node(), None, "the node was admitted");
-        joiner.unready().is_some_and(|reason| reason.contains(flag))
-    })
-    .await;
+fn builder(servers: &[&Server]) -> kv_client::ClientBuilder {
+    Client::builder().endpoints(servers.iter().map(|server| server.addresses().client.to_string())).deadline(TIMEOUT)
+}
+
+async fn waits_with(server: &Server, words: &str) {
+    until(async || server.unready().expect("the node serves").contains(words)).await;
 }
 
 /// Grows a cluster to three nodes from one that runs on `first` with the configuration `alone`.
 async fn grow(first: &Machine, alone: Config) {
     let server = first.start(alone.clone()).unwrap();
-    let client = connect(&server).await;
-    client.put("order", "paid").await.unwrap();
-    let id = client.status().await.unwrap().cluster;
-    let flag = format!("`--cluster-id {id}`");
-
-    // A node that is still alone restarts without the id.
-    drop(server);
-    let server = first.start(alone.clone()).unwrap();
     let others = [Machine::new(), Machine::new()];
     let joiners = others.each_ref().map(|other| other.start(other.with_peers(first)).unwrap());
-    for joiner in &joiners {
-        is_rejected(joiner, &flag).await;
-    }
+    waits_with(&joiners[0], "waiting for `kv init`").await;
+    server.init().await.unwrap();
 
-    drop(server);
-    let server = first.start(Config { cluster_id: Some(id), ..alone.clone() }).unwrap();
+    connect(&server).await.put("order", "paid").await.unwrap();
     for joiner in &joiners {
         assert_eq!(connect(joiner).await.get("order").await.unwrap().unwrap().value, "paid");
     }
-    assert_eq!(client.status().await.unwrap().nodes.len(), 3);
 
-    server.shutdown();
-    server.ended().await;
     drop(server);
-    let failure = first.start(alone).unwrap_err();
-    assert_eq!(failure.trouble, Trouble::Configuration);
-    assert!(failure.message.contains(&flag), "{failure}");
+    let server = first.start(alone).unwrap();
+    assert_eq!(connect(&server).await.status().await.unwrap().nodes.len(), 3);
 }
 
 #[tokio::test]
-async fn the_only_listed_member_needs_the_cluster_id_to_have_peers() {
+async fn the_only_listed_member_gets_peers_without_a_restart() {
     let first = Machine::new();
     grow(&first, first.with_members()).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn the_only_listed_peer_needs_the_cluster_id_to_have_peers() {
+async fn the_only_listed_peer_gets_peers_without_a_restart() {
     let first = Machine::new();
     grow(&first, first.with_peers(&first)).await;
 }
 
 #[tokio::test]
-async fn an_initial_member_needs_the_cluster_id_to_shorten_its_list_to_itself() {
-    let mut cluster = start(2, |config| config.is_in_test_cluster = false).await;
-    let id = client(&cluster).await.status().await.unwrap().cluster;
+async fn an_initial_member_may_shorten_its_list_to_itself() {
+    let mut cluster = start(2, |_| {}).await;
     cluster.kill(2).unwrap();
     cluster.configure(2, |config| config.members.retain(|node, _| node.0 == 2)).unwrap();
-    let failure = cluster.restart(2).unwrap_err();
-    assert!(failure.message.contains(&format!("`--cluster-id {id}`")), "{failure}");
-
-    cluster.configure(2, |config| config.cluster_id = Some(id)).unwrap();
     cluster.restart(2).unwrap();
     client(&cluster).await.put("key", "value").await.unwrap();
 }
 
 #[tokio::test]
-#[ignore = "slow"]
-async fn a_single_host_runs_several_members_without_the_cluster_id_but_admits_no_other_host() {
-    let first = Machine::new();
-    let config = Config { peer_listen: Some("127.0.0.1:0".to_owned()), ..first.with_members() };
-    for _ in 0..2 {
-        let host = Host::start(config.clone(), 2).unwrap();
-        for member in host.members() {
-            let id = connect(member).await.status().await.unwrap().cluster;
-            let other = Machine::new();
-            let join = vec![member.addresses().peer.to_string()];
-            let joiner = other.start(Config::joining(join, other.peer(), other.directory.path())).unwrap();
-            is_rejected(&joiner, &format!("node 1 is restarted with `--cluster-id {id}`")).await;
-        }
+async fn init_needs_all_initial_nodes_and_creates_one_cluster_however_often_it_runs() {
+    let machines = [Machine::new(), Machine::new(), Machine::new()];
+    let start = |index: usize| {
+        let members = (1..).map(NodeId).zip(machines.iter().map(Machine::peer)).collect();
+        let config = Config::new(NodeId(index as u64 + 1), members, machines[index].directory.path());
+        machines[index].start(Config { shards: 1, ..config }).unwrap()
+    };
+
+    let (first, second) = (start(0), start(1));
+    waits_with(&second, &format!("nodes: node 3 at {}", machines[2].peer())).await;
+    let error = builder(&[&second]).deadline(Duration::from_millis(1)).init().await.unwrap_err();
+    assert!(error.message().contains("needs all initial nodes"), "{error}");
+    assert_eq!(error.outcome(), kv_client::Outcome::NotApplied);
+
+    let third = start(2);
+    let (one, other) = (builder(&[&second]), builder(&[&third]));
+    let (one, other) = tokio::join!(one.init(), other.init());
+    assert!(one.unwrap() | other.unwrap(), "one of them has created the cluster");
+    connect(&third).await.put("order", "paid").await.unwrap();
+    assert!(!builder(&[&first]).init().await.unwrap(), "the cluster exists");
+    assert!(connect(&first).await.get("order").await.unwrap().is_some());
+
+    drop((first, second, third));
+    machines.iter().for_each(|machine| std::fs::remove_dir_all(machine.directory.path()).unwrap());
+    for emptied in [0, 1, 2].map(start).iter() {
+        waits_with(emptied, "this node has no data").await;
+    }
+}
+
+#[tokio::test]
+async fn init_refuses_nodes_that_would_form_separate_clusters() {
+    let machines = [Machine::new(), Machine::new()];
+    let [one, other] = machines.each_ref().map(|machine| machine.start(machine.with_members()).unwrap());
+    for server in [&one, &other] {
+        waits_with(server, "waiting for `kv init`").await;
+    }
+
+    let error = builder(&[&one, &other]).init().await.unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (kv_client::ErrorKind::WrongCluster, kv_client::Outcome::NotApplied));
+    for server in [&one, &other] {
+        assert!(builder(&[server]).init().await.unwrap(), "the node was still waiting");
     }
 }

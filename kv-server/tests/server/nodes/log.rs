@@ -105,33 +105,6 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_that_must_stay_alone_warns_once_about_new_nodes() {
-    record();
-    let work = async {
-        let mut cluster = start(1, |config| config.is_in_test_cluster = false).await;
-        for _ in 0..2 {
-            let (rejected, mut rejections) = tokio::sync::mpsc::unbounded_channel();
-            let on_progress = |reason: &str| {
-                if reason.contains("--cluster-id") {
-                    rejected.send(()).unwrap();
-                }
-            };
-            tokio::select! {
-                joined = cluster.join_with(|_| {}, on_progress) => panic!("the join ended with {joined:?}"),
-                _ = rejections.recv() => {}
-            }
-        }
-        client(&cluster).await.status().await.unwrap().cluster
-    };
-
-    let id = work.instrument(tracing::info_span!("alone")).await;
-    let mut warnings = lines("alone", Level::WARN);
-    warnings.retain(|line| line.contains(&format!("--cluster-id {id}")));
-    assert_eq!(warnings.len(), 1, "{warnings:#?}");
-}
-
-#[tokio::test]
-#[ignore = "slow"]
 async fn a_node_that_holds_the_level_is_never_taken_for_an_old_build() {
     record();
     let work = async {

@@ -26,6 +26,7 @@ impl Hosts {
         // A first start with an unlisted address must not exclude the node from the later bootstrap.
         hosts.start_as(0, 3).unwrap();
         (0..count).for_each(|host| hosts.start(host).unwrap());
+        hosts.servers[1].as_ref().unwrap().init().await.unwrap();
         hosts.ready().await;
         let endpoints = hosts.servers.iter().flatten().map(|server| server.addresses().client.to_string());
         let client = Client::builder().endpoints(endpoints).deadline(TIMEOUT).connect().await.unwrap();

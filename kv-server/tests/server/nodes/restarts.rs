@@ -150,6 +150,7 @@ async fn a_new_cluster_starts_on_the_address_of_another_clusters_dead_node() {
     cluster.restart(dead).unwrap();
 
     let server = cluster.server(dead).unwrap();
+    timeout(TIMEOUT, server.init()).await.unwrap().unwrap();
     timeout(TIMEOUT, server.ready()).await.unwrap();
     assert!(server.ending().is_none(), "{:?}", server.ending());
 }

@@ -61,6 +61,7 @@ const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Cluster/WatchTopology", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Cluster/Status", "uuu+dd", "uuudd+", "uuudd++"),
     ("/kv.v1.Cluster/TransferLeader", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.Cluster/Init", "uuu+dd", "uuud--", "uuuddd+"),
     ("/kv.v1.Cluster/Invite", "uuu+dd", "uuud--", "uuuddd+"),
     ("/kv.v1.Access/ChangeUser", "uuu+dd", "uuud--", "uuuddd+"),
     ("/kv.v1.Access/ListUsers", "uuu+dd", "uuud--", "uuuddd+"),

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `founders 3` | creates 3 initial members without starting them |
 //! | `start 1`, `crash 1`, `wipe 1` | starts the process; terminates it; terminates it and empties its data directory |
+//! | `init 2` | makes one call of `kv init` on a member, with its current token |
 //! | `hold disk 1`, `release disk 1` | suspends disk writes; lets them sync |
 //! | `cut 1->2`, `heal` | cuts a link, so that it drops messages; heals all links |
 //! | `tick 3` | delivers 3 ticks to all running members |
@@ -77,6 +78,12 @@ impl BootstrapCluster {
                 let disk = self.member(node)?.disk.take().filter(|_| !is_wiped);
                 *self.member(node)? = Member { disk, ..Member::default() };
                 self.trace.push(format!("n{node} {}", if is_wiped { "is wiped" } else { "crashes" }));
+            }
+            ["init", node] => {
+                let node = NodeId(parsed(node)?);
+                let bootstrapper = self.member(node)?.bootstrapper.as_mut().ok_or("it is down")?;
+                let outputs = bootstrapper.init(bootstrapper.init_token().ok_or("it is not ready for that")?);
+                self.perform(node, outputs);
             }
             ["hold", "disk", node] => drop(self.held_disks.insert(NodeId(parsed(node)?))),
             ["release", "disk", node] => drop(self.held_disks.remove(&NodeId(parsed(node)?))),
@@ -204,6 +211,7 @@ impl BootstrapCluster {
                 let asks = if unfounded.bind { ", bind to me" } else { "" };
                 format!("I am {}, unfounded{bound}{asks}", self.incarnation(unfounded.incarnation))
             }
+            BootstrapMessage::Init(token) => format!("init {}", self.incarnation(*token)),
             BootstrapMessage::Offer(record) => format!("take {}", self.record(record)),
             BootstrapMessage::Refusal { incarnation, reason } => {
                 let why = match reason {

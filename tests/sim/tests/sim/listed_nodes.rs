@@ -1,5 +1,5 @@
 //! Tests three nodes that share a peer list, plus a fourth node that isn't on the list, under partitions, restarts and
-//! wiped disks.
+//! wiped disks. Operators run `kv init` at random times: two at once, on a cluster that exists, and with lost responses.
 //!
 //! Bootstrap and handshakes use the core's real implementation. A join is modelled as a single step, and the
 //! `sim --changes` scenarios cover the details.
@@ -31,13 +31,37 @@ struct Host {
     is_partitioned: bool,
 }
 
+/// A running `kv init`. It is never told that the cluster exists, as if all those responses were lost.
+#[derive(Default)]
+struct Command {
+    token: Option<Incarnation>,
+    /// The cluster that one of this command's calls created.
+    created: Option<ClusterId>,
+}
+
+/// A bug to inject, to test the checker.
+#[derive(Clone, Copy, PartialEq)]
+enum Bug {
+    /// Nodes ignore the cluster id in peer handshakes.
+    IgnoresHandshakes,
+    /// Nodes create a cluster as soon as they can.
+    NeedsNoInit,
+    /// A command accepts each new token.
+    RenewsToken,
+}
+
 struct Run {
     rng: Rng,
     hosts: [Host; LISTED + 1],
-    in_flight: Vec<(usize, usize, BootstrapMessage)>,
+    /// The messages in flight, each with the index of the command that caused it, if any.
+    in_flight: Vec<(usize, usize, BootstrapMessage, Option<usize>)>,
+    /// All commands so far. The last two are still running, unless `is_operator_present` is false.
+    commands: Vec<Command>,
+    is_operator_present: bool,
+    /// The command whose call or message is being handled.
+    cause: Option<usize>,
     cluster_id: Option<ClusterId>,
-    /// Whether to inject a bug that makes nodes ignore the cluster id in peer handshakes, to test the checker.
-    ignores_handshakes: bool,
+    bug: Option<Bug>,
     second_clusters: u32,
     replacements: u32,
 }
@@ -71,7 +95,7 @@ impl Run {
     fn perform(&mut self, host: usize, outputs: Vec<BootstrapOutput>) -> Verdict {
         outputs.into_iter().try_for_each(|output| match output {
             BootstrapOutput::Send { to, message } => {
-                self.in_flight.push((host, to.0 as usize - 1, message));
+                self.in_flight.push((host, to.0 as usize - 1, message, self.cause));
                 Ok(())
             }
             BootstrapOutput::Persist(file) => {
@@ -87,6 +111,13 @@ impl Run {
 
     fn judge(&mut self, host: usize, file: &IdentityFile) -> Verdict {
         let Some(record) = &file.record else { return Ok(()) };
+        if host == 0 {
+            let command = self.cause.ok_or("a cluster is created without init")?;
+            if self.commands[command].created.replace(record.cluster_id()).is_some() {
+                return Err("one init creates two clusters");
+            }
+        }
+
         let is_of_another = |other: &Host| other.member_of.as_ref().is_some_and(|other| other != record);
         self.second_clusters += u32::from(is_of_another(&self.hosts[LISTED]));
         if record.member(id(host)).unwrap().incarnation != file.incarnation {
@@ -116,7 +147,7 @@ impl Run {
         };
 
         host.known_cluster.get_or_insert(cluster);
-        if !self.ignores_handshakes {
+        if self.bug != Some(Bug::IgnoresHandshakes) {
             bootstrapper.record_handshake(cluster);
         }
 
@@ -126,20 +157,44 @@ impl Run {
         let own = Identity { cluster, node: id(member), incarnation: Incarnation(0), cluster_incarnation };
         if member < LISTED && check_listed(LocalNodeState::Bootstrapped { own, record: &record }, &hello).is_err() {
             let reason = BootstrapRefusal::NotNamed { cluster };
-            self.in_flight.push((member, other, BootstrapMessage::Refusal { incarnation, reason }));
+            self.in_flight.push((member, other, BootstrapMessage::Refusal { incarnation, reason }, None));
         }
     }
 
+    /// Lets a running command call a random listed node.
+    fn call_init(&mut self) -> Verdict {
+        let host = self.rng.usize(..LISTED);
+        let current = self.hosts[host].bootstrapper.as_ref().and_then(Bootstrapper::init_token);
+        if self.bug == Some(Bug::NeedsNoInit) {
+            return self.call(host, |bootstrapper| current.map_or_default(|token| bootstrapper.init(token)));
+        }
+        if !self.is_operator_present {
+            return Ok(());
+        }
+
+        let index = self.rng.usize(self.commands.len().saturating_sub(2)..self.commands.len());
+        let token = &mut self.commands[index].token;
+        let sent = *token;
+        if token.is_none() || self.bug == Some(Bug::RenewsToken) {
+            *token = current;
+        }
+        self.cause = Some(index);
+        self.call(host, |bootstrapper| sent.map_or_default(|token| bootstrapper.init(token)))
+    }
+
     fn tick(&mut self) -> Verdict {
+        self.cause = None;
         (0..LISTED).try_for_each(|host| self.call(host, Bootstrapper::tick))?;
         let member = self.rng.usize(..=LISTED);
         let other = self.rng.usize(..=LISTED);
         if self.reaches(member, other) && self.hosts[other].member_of.is_none() {
             self.handshake(member, other);
         }
-        for (from, to, message) in std::mem::take(&mut self.in_flight) {
+        self.call_init()?;
+        for (from, to, message, cause) in std::mem::take(&mut self.in_flight) {
+            self.cause = cause;
             match self.rng.u32(..4) {
-                0 | 1 => self.in_flight.push((from, to, message)),
+                0 | 1 => self.in_flight.push((from, to, message, cause)),
                 2 if self.reaches(from, to) => self.call(to, |bootstrapper| bootstrapper.message(id(from), message))?,
                 _ => {}
             }
@@ -148,6 +203,11 @@ impl Run {
     }
 
     fn fault(&mut self) -> Verdict {
+        self.is_operator_present = self.rng.u32(..4) > 0;
+        if self.rng.bool() {
+            self.commands.push(Command::default());
+        }
+
         let host = self.rng.usize(..LISTED);
         let mut wiped = match self.rng.u32(..12) {
             0..4 => host..host + 1,
@@ -171,10 +231,19 @@ impl Run {
 
 /// Runs one random simulation. Returns the number of times that a node bootstrapped a second cluster, and the number of
 /// nodes that were replaced by a joining node. If an invariant is violated, fails with its description.
-fn run(seed: u64, ignores_handshakes: bool) -> Result<(u32, u32), &'static str> {
-    let (hosts, in_flight, cluster_id, second_clusters, replacements) = Default::default();
-    let rng = Rng::with_seed(seed);
-    let mut run = Run { rng, hosts, in_flight, cluster_id, ignores_handshakes, second_clusters, replacements };
+fn run(seed: u64, bug: Option<Bug>) -> Result<(u32, u32), &'static str> {
+    let mut run = Run {
+        rng: Rng::with_seed(seed),
+        hosts: Default::default(),
+        in_flight: Vec::new(),
+        commands: vec![Command::default(), Command::default()],
+        is_operator_present: true,
+        cause: None,
+        cluster_id: None,
+        bug,
+        second_clusters: 0,
+        replacements: 0,
+    };
     (0..LISTED).try_for_each(|host| run.start(host))?;
     for _ in 0..10 {
         (0..run.rng.u32(..200)).try_for_each(|_| run.tick())?;
@@ -185,16 +254,18 @@ fn run(seed: u64, ignores_handshakes: bool) -> Result<(u32, u32), &'static str> 
 
 #[test]
 #[ignore = "slow"]
-fn no_empty_disk_takes_an_old_id_and_only_nodes_that_know_no_cluster_bootstrap() {
-    let counts: Vec<_> = (0..200).map(|seed| run(seed, false).unwrap_or_else(|why| panic!("{seed}: {why}"))).collect();
+fn no_empty_disk_takes_an_old_id_and_each_cluster_needs_an_init_of_its_own() {
+    let counts: Vec<_> = (0..200).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("{seed}: {why}"))).collect();
     assert!(counts.iter().any(|(second_clusters, _)| *second_clusters > 0));
     assert!(counts.iter().any(|(_, replacements)| *replacements > 3));
 }
 
 #[test]
-fn the_checker_finds_nodes_that_ignore_handshakes() {
-    let found = (0..200).find_map(|seed| run(seed, true).err());
-    assert_eq!(found, Some("a node that knows of a cluster founds another"));
+fn the_checker_finds_the_injected_bugs() {
+    let found = |bug| (0..200).find_map(|seed| run(seed, Some(bug)).err());
+    assert_eq!(found(Bug::IgnoresHandshakes), Some("a node that knows of a cluster founds another"));
+    assert_eq!(found(Bug::NeedsNoInit), Some("a cluster is created without init"));
+    assert_eq!(found(Bug::RenewsToken), Some("one init creates two clusters"));
 }
 
 #[test]

@@ -201,7 +201,7 @@ async fn run_in(
     for node in cluster.numbers() {
         cluster.spawn(node)?;
     }
-    cluster.wait_healthy().await?;
+    cluster.init().await?;
 
     let endpoints = cluster.endpoints();
     let deadline = if options.patient { LONG_DEADLINE } else { DEADLINE };

@@ -99,7 +99,7 @@ impl LocalCluster {
                 cluster.spawn_with(node, Command::new(server))?;
             }
 
-            let Err(error) = cluster.wait_healthy().await else { return Ok(cluster) };
+            let Err(error) = cluster.init().await else { return Ok(cluster) };
             let mut exits = (1..=nodes).filter_map(|node| cluster.take_exit_status(node));
             if !exits.any(|status| status.code() == Some(EXIT_ADDRESS)) {
                 return Err(error);
@@ -162,6 +162,20 @@ impl LocalCluster {
         let node = &mut self.nodes[node - 1];
         node.is_stopped = false;
         Ok(node.process.insert(process).id())
+    }
+
+    /// Creates the cluster from its started initial members, as `kv init` does, and waits until it is healthy.
+    ///
+    /// # Errors
+    /// Fails if a node exits, or on timeout.
+    pub async fn init(&mut self) -> Result<(), String> {
+        let builder = self.builder.clone().endpoints(self.endpoints()).deadline(Duration::from_secs(3));
+        let create = async || match self.check_running() {
+            Ok(()) => builder.init().await.map(Ok).map_err(|error| error.to_string()),
+            Err(ended) => Ok(Err(ended)),
+        };
+        until(HEALTHY_TIMEOUT, create).await.map_err(|reason| format!("the cluster was not created: {reason}"))??;
+        self.wait_healthy().await
     }
 
     /// Waits until all started nodes are ready and every shard has a leader.

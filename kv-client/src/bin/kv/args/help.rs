@@ -6,7 +6,7 @@ pub(super) const COMMANDS: Groups = &[
     ("Keys and files", &["get", "put", "del", "scan", "count", "ttl", "incr", "txn", "watch", "lock", "blob"]),
     ("Pub/sub and queues", &["topic", "publish", "subscribe", "consume"]),
     ("Backup and migration", &["backup", "restore", "undo", "export", "import"]),
-    ("Cluster", &["status", "doctor", "config", "node", "shard", "upgrade", "bench"]),
+    ("Cluster", &["init", "status", "doctor", "config", "node", "shard", "upgrade", "bench"]),
     ("Access control", &["auth", "user", "ticket", "audit"]),
     ("Setup", &["context", "completion", "man"]),
 ];

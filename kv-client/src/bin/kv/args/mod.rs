@@ -19,6 +19,7 @@ use crate::{
         cluster::{
             config::{self, ConfigCommand},
             doctor::{self, Doctor},
+            init::Init,
             maintenance::UpgradeCommand,
             nodes::NodeCommand,
             shards::ShardCommand,
@@ -222,6 +223,14 @@ pub(crate) enum Command {
     /// `notes` lists problems and pending changes.
     #[command(examples = &["kv status", "kv status --wait 5m --settled"])]
     Status(Status),
+    /// Create a new cluster from nodes that are waiting for it
+    ///
+    /// Run it once, with the address of any initial node. It changes nothing if the cluster exists, so it is safe to
+    /// repeat after a failure.
+    ///
+    /// Don't run it whenever nodes start: if they had lost their directories, they would serve a new, empty cluster.
+    #[command(examples = &["kv init --endpoints host1:7101"])]
+    Init(Init),
     /// Diagnose current and upcoming problems, and suggest fixes
     #[command(after_help = doctor::EXIT_CODES)]
     Doctor(Doctor),

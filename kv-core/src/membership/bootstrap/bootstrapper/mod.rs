@@ -5,9 +5,9 @@
 //! 2. Once all other members have announced to the lowest member that they are unbootstrapped, with a digest that
 //!    matches its own, it asks them to *bind* to its incarnation, which means accepting a record only from that
 //!    incarnation. A member fsyncs the binding before confirming it.
-//! 3. Once all members are bound, the lowest member fsyncs the record and offers it. A member adopts and fsyncs the
-//!    record if and only if it contains the member's own incarnation and digest, and comes from the incarnation that
-//!    the member is bound to.
+//! 3. All members wait for an operator's [`Bootstrapper::init`]. If they are all bound at that time, the lowest member
+//!    fsyncs the record and offers it. A member adopts and fsyncs the record if and only if it contains the member's
+//!    own incarnation and digest, and comes from the incarnation that the member is bound to.
 //! 4. Every bootstrapped member offers the record to unbootstrapped members that the record lists, and sends a
 //!    rejection with the reason to any other node.
 //!
@@ -19,12 +19,14 @@
 //! since the lowest member requests bindings only after all members have announced that they are unbootstrapped, no
 //! member abandons a record that others have adopted.
 //!
+//! **One `kv init` creates at most one record.** Its calls all name the same incarnation of the lowest member. No node
+//! remembers a call: it takes effect on arrival or not at all, and the command repeats it until the cluster exists.
+//!
 //! *Caveats.* The first start requires all members. A member that is wiped after the record is created but before
 //! adopting it is rejected, which leaves the cluster one node short until that member is replaced. Two processes with
 //! the lowest id can bootstrap two clusters, but at most one of them gets followers.
 
-mod listed;
-mod listening;
+mod existing_cluster;
 mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,8 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use self::{
-    listed::ListedNodeState,
-    listening::ExistingClusterCheck,
+    existing_cluster::{ExistingClusterCheck, LISTED_WAIT_MICROS, MULTI_MEMBER_WAIT_MICROS, SINGLE_MEMBER_WAIT_MICROS},
     refusals::{check, existing_cluster_message, refusal_message},
 };
 use super::{
@@ -45,6 +46,10 @@ use crate::model::{
     level::Level,
     types::{ClusterId, Incarnation, NodeId},
 };
+
+/// Number of ticks for which an announcement counts. Nodes can wait for days, and a member that has stopped meanwhile
+/// may have another data directory by now.
+const ANNOUNCEMENT_TICKS: u64 = 40;
 
 /// An action that the IO layer must perform on behalf of a [`Bootstrapper`]. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,14 +100,15 @@ pub struct Bootstrapper {
     file: IdentityFile,
     phase: Phase,
     incarnations_generated: u64,
-    /// The latest announcement received from each other member. Used only by the member with the lowest id.
-    announcements: BTreeMap<NodeId, Announcement>,
+    ticks: u64,
+    /// The latest announcement of each other member, with the value of `ticks` when it arrived.
+    announcements: BTreeMap<NodeId, (Announcement, u64)>,
     /// The initial members that were started with bootstrap settings that differ from this node's.
     misconfigured: BTreeSet<NodeId>,
     is_misconfigured: bool,
     waiting: String,
-    listed: Option<ListedNodeState>,
-    listening: Option<ExistingClusterCheck>,
+    is_listed: bool,
+    existing: ExistingClusterCheck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,20 +129,21 @@ impl Bootstrapper {
     /// Returns `Invalid`, with advice for the operator, if the settings are out of range, don't include this node, or
     /// differ from the settings in the data directory.
     pub fn new(start: BootstrapParams) -> Result<(Self, Vec<BootstrapOutput>), Error> {
-        Self::begin(start, None, None)
+        Self::begin(start, false, ExistingClusterCheck::default())
     }
 
-    /// Like [`Bootstrapper::new`], but the node first waits briefly for handshakes from an existing cluster. If it
-    /// receives one, it stops instead of bootstrapping a second cluster.
+    /// Like [`Bootstrapper::new`], but the node waits briefly for handshakes from an existing cluster before it
+    /// accepts [`Bootstrapper::init`].
     ///
     /// # Errors
     /// Fails in the same cases as [`Bootstrapper::new`].
     pub fn listening(start: BootstrapParams, tick_micros: u64) -> Result<(Self, Vec<BootstrapOutput>), Error> {
-        let listening = ExistingClusterCheck::new(start.settings.members.len(), tick_micros);
-        Self::begin(start, None, Some(listening))
+        let is_alone = start.settings.members.len() == 1;
+        let wait_micros = if is_alone { SINGLE_MEMBER_WAIT_MICROS } else { MULTI_MEMBER_WAIT_MICROS };
+        Self::begin(start, false, ExistingClusterCheck::new(None, wait_micros, tick_micros))
     }
 
-    /// Like [`Bootstrapper::new`], but for a [listed] node: one whose id is its position in an address list that all
+    /// Like [`Bootstrapper::new`], but for a listed node: one whose id is its position in an address list that all
     /// nodes share. If `cluster` is given, the node never bootstraps a different cluster.
     ///
     /// # Errors
@@ -146,13 +153,13 @@ impl Bootstrapper {
         cluster: Option<ClusterId>,
         tick_micros: u64,
     ) -> Result<(Self, Vec<BootstrapOutput>), Error> {
-        Self::begin(start, Some(ListedNodeState::new(cluster, tick_micros)), None)
+        Self::begin(start, true, ExistingClusterCheck::new(cluster, LISTED_WAIT_MICROS, tick_micros))
     }
 
     fn begin(
         start: BootstrapParams,
-        listed: Option<ListedNodeState>,
-        listening: Option<ExistingClusterCheck>,
+        is_listed: bool,
+        existing: ExistingClusterCheck,
     ) -> Result<(Self, Vec<BootstrapOutput>), Error> {
         check(&start)?;
 
@@ -161,12 +168,13 @@ impl Bootstrapper {
             start,
             phase: Phase::Unbootstrapped,
             incarnations_generated: 0,
+            ticks: 0,
             announcements: BTreeMap::new(),
             misconfigured: BTreeSet::new(),
             is_misconfigured: false,
             waiting: String::new(),
-            listed,
-            listening,
+            is_listed,
+            existing,
         };
 
         let mut outputs = Vec::new();
@@ -198,21 +206,47 @@ impl Bootstrapper {
     #[must_use]
     pub fn tick(&mut self) -> Vec<BootstrapOutput> {
         let mut outputs = Vec::new();
-        if self.phase == Phase::Unbootstrapped {
-            for to in self.others() {
-                self.send(to, self.announcement(), &mut outputs);
-            }
-            if let Some(listed) = &mut self.listed {
-                // The wait for handshakes may expire on this tick, and no message would then trigger creating the
-                // record.
-                listed.tick();
-                self.create_record_if_all_bound(&mut outputs);
-            }
-            if let Some(listening) = &mut self.listening {
-                listening.ticks_left = listening.ticks_left.saturating_sub(1);
-                self.create_record_if_all_bound(&mut outputs);
-            }
-            self.report_waiting(&mut outputs);
+        if self.phase != Phase::Unbootstrapped {
+            return outputs;
+        }
+
+        self.ticks += 1;
+        self.existing.ticks_left = self.existing.ticks_left.saturating_sub(1);
+        self.announcements.retain(|_, (_, arrived)| self.ticks - *arrived < ANNOUNCEMENT_TICKS);
+        for to in self.others() {
+            self.send(to, self.announcement(), &mut outputs);
+        }
+
+        // Act on a handshake only when no initial member is left that could reject this node with a more specific
+        // reason.
+        if let Some(cluster) = self.existing.cluster.filter(|_| !self.is_listed && self.all_are_bound()) {
+            self.stop(existing_cluster_message(self.start.node, cluster), &mut outputs);
+        }
+        self.report_waiting(&mut outputs);
+        outputs
+    }
+
+    /// Returns the token that [`Bootstrapper::init`] needs, which is the lowest member's incarnation. Returns `None` if
+    /// this node already has a cluster, or is not ready to create one.
+    #[must_use]
+    pub fn init_token(&self) -> Option<Incarnation> {
+        let is_ready = match self.is_lowest() {
+            true => self.existing.found_none() && self.all_are_bound(),
+            false => self.may_bind() && self.all_are_unbootstrapped(),
+        };
+        self.file.lowest.filter(|_| is_ready && self.phase == Phase::Unbootstrapped)
+    }
+
+    /// Creates the cluster on an operator's command, or asks the lowest member to. Does nothing unless `token` is the
+    /// current [`Bootstrapper::init_token`], so the caller repeats the call, with the same token, until the cluster
+    /// exists.
+    #[must_use]
+    pub fn init(&mut self, token: Incarnation) -> Vec<BootstrapOutput> {
+        let mut outputs = Vec::new();
+        match self.lowest().filter(|_| self.init_token() == Some(token)) {
+            Some(lowest) if lowest == self.start.node => self.create_record(&mut outputs),
+            Some(lowest) => self.send(lowest, BootstrapMessage::Init(token), &mut outputs),
+            None => {}
         }
         outputs
     }
@@ -220,12 +254,7 @@ impl Bootstrapper {
     /// Records that this node received a handshake from a member of the existing cluster `cluster`, even if the
     /// handshake was addressed to a different node id.
     pub fn record_handshake(&mut self, cluster: ClusterId) {
-        if let Some(listed) = &mut self.listed {
-            listed.record_handshake(cluster);
-        }
-        if let Some(listening) = &mut self.listening {
-            listening.contacted_by = Some(cluster);
-        }
+        self.existing.cluster.get_or_insert(cluster);
     }
 
     /// Returns whether the node must join an existing cluster instead of bootstrapping one. This happens when a node
@@ -248,6 +277,7 @@ impl Bootstrapper {
             (Phase::Unbootstrapped, BootstrapMessage::Announcement(other)) => {
                 self.handle_announcement(from, other, &mut outputs)
             }
+            (Phase::Unbootstrapped, BootstrapMessage::Init(token)) if self.is_lowest() => return self.init(token),
             (Phase::Unbootstrapped, BootstrapMessage::Offer(record)) => self.handle_offer(record, &mut outputs),
             // A rejection of an earlier incarnation may still be in flight, and doesn't apply to the current one.
             (Phase::Unbootstrapped, BootstrapMessage::Refusal { incarnation, reason })
@@ -255,7 +285,7 @@ impl Bootstrapper {
             {
                 // For a listed node this isn't an error: the cluster exists without this data directory, so the node
                 // joins it.
-                if self.listed.is_some() && !matches!(reason, BootstrapRefusal::OtherConfiguration { .. }) {
+                if self.is_listed && !matches!(reason, BootstrapRefusal::OtherConfiguration { .. }) {
                     self.phase = Phase::Joining;
                     return outputs;
                 }
@@ -294,16 +324,10 @@ impl Bootstrapper {
         self.is_misconfigured
     }
 
-    /// Returns whether the node is only in its brief initial wait for handshakes from an existing cluster. That wait is
-    /// part of every first start, so a [`BootstrapOutput::Waiting`] during it doesn't indicate a problem.
+    /// Returns whether the node is waiting for other nodes that it can't reach, and not only for an operator.
     #[must_use]
-    pub fn is_in_initial_wait(&self) -> bool {
-        if let Some(listed) = self.listed.as_ref().filter(|listed| !listed.may_bootstrap()) {
-            return !listed.knows_cluster();
-        }
-
-        let listens = self.listening.as_ref().is_some_and(|listening| listening.ticks_left > 0);
-        listens && self.is_lowest() && self.others().iter().all(|node| self.announcements.contains_key(node))
+    pub fn awaits_other_nodes(&self) -> bool {
+        self.existing.ticks_left == 0 && !self.all_are_unbootstrapped() || self.awaited_cluster().is_some()
     }
 
     /// Continues the bootstrap protocol once the identity file is on disk. If the file has a bootstrap record, the
@@ -314,7 +338,6 @@ impl Bootstrapper {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
                 }
-                self.create_record_if_all_bound(outputs);
                 self.report_waiting(outputs);
             }
             Some(record) => {
@@ -330,7 +353,7 @@ impl Bootstrapper {
     }
 
     fn handle_announcement(&mut self, from: NodeId, other: Announcement, outputs: &mut Vec<BootstrapOutput>) {
-        if from == self.start.node || !self.may_bootstrap() {
+        if from == self.start.node || !self.may_bind() {
             return;
         }
 
@@ -341,12 +364,11 @@ impl Bootstrapper {
         }
         self.misconfigured.remove(&from);
 
-        if self.is_lowest() {
-            let was_complete = self.all_are_unbootstrapped();
-            let bound = other.lowest == self.file.lowest;
-            self.announcements.insert(from, other);
-            debug_assert!(self.announcements.len() < self.start.settings.members.len(), "only other members are heard");
+        let was_complete = self.all_are_unbootstrapped();
+        self.announcements.insert(from, (other.clone(), self.ticks));
+        debug_assert!(self.announcements.len() < self.start.settings.members.len(), "only other members are heard");
 
+        if self.is_lowest() {
             // Once all members have announced themselves, this node's announcement asks them to bind. Send it
             // immediately, and resend it to any member that isn't bound yet, so that the bootstrap doesn't have to wait
             // for ticks.
@@ -354,11 +376,9 @@ impl Bootstrapper {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
                 }
-            } else if was_complete && !bound {
+            } else if was_complete && other.lowest != self.file.lowest {
                 self.send(from, self.announcement(), outputs);
             }
-
-            self.create_record_if_all_bound(outputs);
         } else if Some(from) == self.lowest() {
             let wanted = Some(other.incarnation);
             if other.bind && self.file.lowest != wanted {
@@ -381,7 +401,7 @@ impl Bootstrapper {
     fn handle_configuration_mismatch(&mut self, from: NodeId, outputs: &mut Vec<BootstrapOutput>) {
         if from < self.start.node {
             point!(BootstrapSettingsDiffered);
-            let members = if self.listed.is_some() { "--peers" } else { "member ids" };
+            let members = if self.is_listed { "--peers" } else { "member ids" };
             let description = format!(
                 "node {} was started with a different configuration than node {from}: {members}, number of shards, \
                  replication, durability and ring version must be the same; start both with the same values",
@@ -400,7 +420,7 @@ impl Bootstrapper {
     }
 
     fn handle_offer(&mut self, record: BootstrapRecord, outputs: &mut Vec<BootstrapOutput>) {
-        if self.listed.as_ref().is_some_and(|listed| !listed.may_adopt(record.cluster_id())) {
+        if self.awaited_cluster().is_some_and(|cluster| cluster != record.cluster_id()) {
             return;
         }
         let names_this_node =
@@ -437,30 +457,11 @@ impl Bootstrapper {
         self.send(from, BootstrapMessage::Refusal { incarnation: other.incarnation, reason }, outputs);
     }
 
-    fn create_record_if_all_bound(&mut self, outputs: &mut Vec<BootstrapOutput>) {
-        if !self.may_bootstrap() {
-            return;
-        }
-        let all_are_bound = self.announcements.values().all(|other| other.lowest == self.file.lowest);
-        if self.phase != Phase::Unbootstrapped || !self.is_lowest() || !self.all_are_unbootstrapped() || !all_are_bound
-        {
-            return;
-        }
-
-        // Act on handshakes only at this point, when no initial member is left that could reject this node with a more
-        // specific reason.
-        match self.listening {
-            Some(ExistingClusterCheck { contacted_by: Some(cluster), .. }) => {
-                return self.stop(existing_cluster_message(self.start.node, cluster), outputs);
-            }
-            Some(ExistingClusterCheck { ticks_left: 1.., .. }) => return,
-            _ => {}
-        }
-
+    fn create_record(&mut self, outputs: &mut Vec<BootstrapOutput>) {
         let settings = &self.start.settings;
         let member = |(node, address): (&NodeId, &String)| {
             let (incarnation, zone, weight) = match self.announcements.get(node) {
-                Some(other) => (other.incarnation, &other.zone, other.weight),
+                Some((other, _)) => (other.incarnation, &other.zone, other.weight),
                 None => (self.file.incarnation, &self.start.zone, self.start.weight),
             };
             let weight = weight.clamp(1, WEIGHT_MAX);
@@ -469,7 +470,7 @@ impl Bootstrapper {
         let members: Vec<Member> = settings.members.iter().map(member).collect();
 
         // Members other than the lowest set `bind` to signal that they support zone-aware placement.
-        let all_can = self.can_place_by_zones() && self.announcements.values().all(|other| other.bind);
+        let all_can = self.can_place_by_zones() && self.announcements.values().all(|(other, _)| other.bind);
         let has_zones = members.iter().any(|member| !member.zone.is_empty());
         let has_groups = settings.replication > 1 && members.len() >= 2 * settings.replication as usize;
 
@@ -505,7 +506,8 @@ impl Bootstrapper {
         BootstrapMessage::Announcement(Announcement {
             incarnation: self.file.incarnation,
             digest: self.digest(),
-            lowest: self.file.lowest,
+            // A node that has learned of a cluster since it was bound must not count towards a new one.
+            lowest: self.file.lowest.filter(|_| self.awaited_cluster().is_none()),
             bind: if self.is_lowest() { self.all_are_unbootstrapped() } else { self.can_place_by_zones() },
             zone: self.start.zone.clone(),
             weight: self.start.weight,
@@ -517,27 +519,29 @@ impl Bootstrapper {
             return;
         }
 
-        let awaited = self.others().into_iter().filter(|node| {
-            if self.is_lowest() { !self.announcements.contains_key(node) } else { Some(*node) == self.lowest() }
-        });
-        let names: Vec<_> = awaited
-            .map(|node| {
-                let how = if self.misconfigured.contains(&node) {
-                    ", which was started with a different configuration"
-                } else {
-                    ""
-                };
-                format!("node {node} at {}{how}", self.start.settings.members[&node])
-            })
-            .collect();
-
-        let description = match (self.is_lowest(), names.is_empty()) {
-            _ if self.is_in_initial_wait() => "waiting briefly for members of an existing cluster".to_owned(),
-            (true, true) => "waiting for all members to confirm".to_owned(),
-            (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
-            (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),
+        let name = |node: NodeId| {
+            let is_misconfigured = self.misconfigured.contains(&node);
+            let how = if is_misconfigured { "was started with a different configuration" } else { "doesn't respond" };
+            format!("node {node} at {} {how}", self.start.settings.members[&node])
         };
-        let description = self.listed.as_ref().and_then(ListedNodeState::wait_reason).unwrap_or(description);
+        let missing = self.others().into_iter().filter(|node| !self.announcements.contains_key(node));
+
+        let description = match self.awaited_cluster() {
+            Some(cluster) => format!(
+                "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node on \
+                 a new directory, with only another member in --peers; to create a new cluster, stop the old one's \
+                 nodes, restart without --cluster-id, and run `kv init`"
+            ),
+            None if self.awaits_other_nodes() => {
+                let missing: Vec<_> = missing.map(name).collect();
+                format!("waiting for `kv init`, which needs all initial nodes: {}", missing.join(", "))
+            }
+            None => {
+                "waiting for `kv init`: this node has no data, and no cluster responds. If it has held data before, \
+                     check --data and its disk instead"
+                    .to_owned()
+            }
+        };
 
         if self.waiting != description {
             self.waiting.clone_from(&description);
@@ -553,11 +557,16 @@ impl Bootstrapper {
 
     fn digest(&self) -> ConfigurationDigest {
         let settings = &self.start.settings;
-        settings.digest().with_addresses(settings.members.values().filter(|_| self.listed.is_some()))
+        settings.digest().with_addresses(settings.members.values().filter(|_| self.is_listed))
     }
 
-    fn may_bootstrap(&self) -> bool {
-        self.listed.as_ref().is_none_or(ListedNodeState::may_bootstrap)
+    fn may_bind(&self) -> bool {
+        !self.is_listed || self.existing.found_none()
+    }
+
+    /// Returns the existing cluster that a listed node knows of, and waits to enter.
+    fn awaited_cluster(&self) -> Option<ClusterId> {
+        self.existing.cluster.filter(|_| self.is_listed)
     }
 
     fn lowest(&self) -> Option<NodeId> {
@@ -578,6 +587,12 @@ impl Bootstrapper {
 
     fn all_are_unbootstrapped(&self) -> bool {
         self.announcements.len() + 1 == self.start.settings.members.len()
+    }
+
+    /// Returns whether this node is the lowest member, and all other members are bound to it.
+    fn all_are_bound(&self) -> bool {
+        let is_bound = |(other, _): &(Announcement, u64)| other.lowest == self.file.lowest;
+        self.is_lowest() && self.all_are_unbootstrapped() && self.announcements.values().all(is_bound)
     }
 }
 

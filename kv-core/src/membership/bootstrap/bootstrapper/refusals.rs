@@ -64,7 +64,7 @@ pub(super) fn check(start: &BootstrapParams) -> Result<(), Error> {
 pub(super) fn existing_cluster_message(own: NodeId, cluster: ClusterId) -> String {
     format!(
         "members of cluster {cluster} call node {own}, but its data directory is empty: the disk was wiped or replaced, \
-         or is not mounted. Start the node with its old directory as --data. {}. To found a new cluster at this \
+         or is not mounted. Start the node with its old directory as --data. {}. To create a new cluster at this \
          address, stop the old one's nodes first",
         lost_directory_advice(own)
     )

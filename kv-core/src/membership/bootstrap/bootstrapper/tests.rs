@@ -23,6 +23,10 @@ fn start(node: NodeId, count: u64, on_disk: Option<IdentityFile>, entropy: u128)
     }
 }
 
+fn init(bootstrapper: &mut Bootstrapper) -> Vec<BootstrapOutput> {
+    bootstrapper.init_token().map_or_default(|token| bootstrapper.init(token))
+}
+
 /// A minimal PRNG, implemented here so that a given seed always produces the same run.
 struct Random(u64);
 
@@ -119,6 +123,13 @@ impl World {
         }
     }
 
+    /// Runs a new `kv init` on a node, with one call.
+    fn init(&mut self, node: NodeId) {
+        let Some(bootstrapper) = &mut self.machines.get_mut(&node).unwrap().bootstrapper else { return };
+        let outputs = init(bootstrapper);
+        self.handle_outputs(node, outputs);
+    }
+
     fn deliver(&mut self, index: usize, keep: bool) {
         let Some((from, to, message)) = self.network.get(index).cloned() else { return };
         if !keep {
@@ -129,6 +140,17 @@ impl World {
         if let Some(bootstrapper) = machine.bootstrapper.as_mut().filter(|_| machine.stopped.is_none()) {
             let outputs = bootstrapper.message(from, message);
             self.handle_outputs(to, outputs);
+        }
+    }
+
+    /// Completes all writes and delivers all messages, without ticks.
+    fn deliver_all(&mut self) {
+        loop {
+            (1..=self.count).for_each(|id| self.persisted(NodeId(id)));
+            if self.network.is_empty() {
+                return;
+            }
+            self.deliver(0, false);
         }
     }
 
@@ -166,6 +188,7 @@ impl World {
                 }
             }
             draw if draw < 750 => self.persisted(node),
+            draw if draw < 850 && running => self.init(node),
             _ if !running && self.machines[&node].stopped.is_none() => self.start(node),
             _ => self.tick(node),
         }
@@ -194,6 +217,7 @@ impl World {
                 }
                 self.persisted(node);
                 self.tick(node);
+                self.init(node);
             }
 
             while !self.network.is_empty() {
@@ -209,6 +233,7 @@ impl World {
     fn run_without_offers(&mut self) -> Vec<(NodeId, NodeId, BootstrapMessage)> {
         let mut offers = Vec::new();
         loop {
+            self.init(NodeId(1));
             (1..=self.count).for_each(|id| self.persisted(NodeId(id)));
             let Some(message) = self.network.pop_front() else { return offers };
             if matches!(message.2, BootstrapMessage::Offer(_)) {
@@ -226,17 +251,49 @@ impl World {
 }
 
 #[test]
-fn three_members_bootstrap_a_cluster_in_one_exchange() {
-    let mut world = World::new(3, 0);
-    for id in [3, 1, 2] {
-        world.start(NodeId(id));
-        world.persisted(NodeId(id));
-        while !world.network.is_empty() {
-            world.deliver(0, false);
-            (1..=3).for_each(|id| world.persisted(NodeId(id)));
+fn three_members_wait_for_init_on_any_of_them() {
+    for asked in (1..=3).map(NodeId) {
+        let mut world = bound_world();
+        for _ in 0..200 {
+            (1..=3).for_each(|id| world.tick(NodeId(id)));
+            world.deliver_all();
         }
-        assert_eq!(world.bootstrapped_count(), if id == 2 { 3 } else { 0 });
+        assert_eq!(world.bootstrapped_count(), 0);
+        world.init(asked);
+        world.deliver_all();
+        assert_eq!(world.bootstrapped_count(), 3);
     }
+}
+
+/// Starts three members, and runs them until they only wait for `init`.
+fn bound_world() -> World {
+    let mut world = World::new(3, 0);
+    (1..=3).for_each(|id| world.start(NodeId(id)));
+    world.deliver_all();
+    world
+}
+
+#[test]
+fn init_needs_members_that_still_run_and_is_not_remembered() {
+    let mut world = bound_world();
+    let token = world.machines[&NodeId(1)].disk.as_ref().unwrap().incarnation;
+    world.crash(NodeId(3));
+    for _ in 0..ANNOUNCEMENT_TICKS {
+        world.tick(NodeId(1));
+        world.deliver_all();
+    }
+    world.network.push_back((NodeId(2), NodeId(1), BootstrapMessage::Init(token)));
+    world.deliver_all();
+
+    world.start(NodeId(3));
+    world.deliver_all();
+    assert_eq!(world.bootstrapped_count(), 0);
+}
+
+#[test]
+fn the_record_has_the_settings_of_the_members() {
+    let mut world = World::new(3, 0);
+    world.run_without_faults();
     let record = world.records()[0].clone();
     assert_eq!(record.configuration_digest(), settings(3).digest());
     assert_eq!(record.members[2].peer_address, "host-3:7201");
@@ -248,6 +305,7 @@ fn one_node_is_a_cluster() {
     let mut world = World::new(1, 0);
     world.start(NodeId(1));
     world.persisted(NodeId(1));
+    world.init(NodeId(1));
     world.persisted(NodeId(1));
     assert_eq!(world.bootstrapped_count(), 1);
     let (_, outputs) = Bootstrapper::new(start(NodeId(1), 1, world.machines[&NodeId(1)].disk.clone(), 9)).unwrap();
@@ -268,16 +326,17 @@ fn a_waiting_node_names_the_members_that_it_waits_for() {
     };
     assert_eq!(
         waiting(bootstrapper.persisted()).unwrap(),
-        "waiting for node 2 at host-2:7201, node 3 at host-3:7201: a cluster's first start needs all members"
+        "waiting for `kv init`, which needs all initial nodes: node 2 at host-2:7201 doesn't respond, node 3 at \
+         host-3:7201 doesn't respond"
     );
     assert_eq!(waiting(bootstrapper.tick()), None, "said once");
 
     let (mut other, _) = Bootstrapper::new(start(NodeId(2), 3, None, 2)).unwrap();
-    assert_eq!(waiting(other.persisted()).unwrap(), "waiting for node 1 at host-1:7201 to found the cluster");
+    assert!(waiting(other.persisted()).unwrap().contains("nodes: node 1 at host-1:7201 doesn't respond"));
 
     let BootstrapOutput::Send { message, .. } = &other.tick()[0] else { panic!() };
     let outputs = bootstrapper.message(NodeId(2), message.clone());
-    assert!(waiting(outputs).unwrap().starts_with("waiting for node 3 at"));
+    assert!(waiting(outputs).unwrap().contains("nodes: node 3 at"));
 }
 
 #[test]
@@ -474,6 +533,8 @@ fn a_record_places_by_zones_only_if_all_initial_members_can_and_one_has_a_zone()
         }
 
         loop {
+            outputs
+                .extend(init(bootstrappers.get_mut(&NodeId(1)).unwrap()).into_iter().map(|output| (NodeId(1), output)));
             let (node, next) = match outputs.pop_front().expect("the cluster is founded") {
                 (node, BootstrapOutput::Persist(_)) => (node, bootstrappers.get_mut(&node).unwrap().persisted()),
                 (from, BootstrapOutput::Send { to, message }) => {
@@ -520,7 +581,8 @@ fn listen(count: u64, contacted: Option<NodeId>) -> Result<u64, String> {
             if ticks == 5 && contacted == Some(*node) {
                 bootstrapper.record_handshake(ClusterId(7));
             }
-            outputs.extend(bootstrapper.tick().into_iter().map(|output| (*node, output)));
+            outputs
+                .extend([bootstrapper.tick(), init(bootstrapper)].concat().into_iter().map(|output| (*node, output)));
         }
     }
     panic!("the founders have waited for two seconds");

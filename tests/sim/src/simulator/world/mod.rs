@@ -239,6 +239,8 @@ pub struct World {
     /// The cluster id on which the nodes agreed during bootstrap. It is `None` until some node accepts an id that
     /// another node generated.
     pub(super) adopted: Option<ClusterId>,
+    /// The operators' `kv init` commands.
+    pub(super) init_commands: bootstrap::init::InitCommands,
     /// Checkpoint files that the simulator corrupted, as node index and path. A node is allowed to stop with a fatal
     /// error once for each of its corrupted files.
     pub(super) damaged_paths: BTreeSet<(usize, String)>,
@@ -315,6 +317,7 @@ impl World {
             bootstrap_rng: plan.stream("founding faults"),
             copies_rng: plan.stream("older copies"),
             adopted: None,
+            init_commands: Default::default(),
             maps_pushed: BTreeMap::new(),
             damaged_paths: BTreeSet::new(),
             settings_corrected_at: None,

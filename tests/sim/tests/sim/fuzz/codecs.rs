@@ -150,6 +150,7 @@ fn bootstrap() {
     let messages = [
         BootstrapMessage::Offer(record.clone()),
         BootstrapMessage::Announcement(unbootstrapped),
+        BootstrapMessage::Init(Incarnation(7)),
         BootstrapMessage::Refusal { incarnation: Incarnation(9), reason },
     ];
 
@@ -198,6 +199,7 @@ impl DecodedBootstrap {
                     BootstrapMessage::Announcement(unbootstrapped) => {
                         (again, None, format!("unfounded {}", unbootstrapped.bind))
                     }
+                    BootstrapMessage::Init(_) => (again, None, "init".to_owned()),
                     BootstrapMessage::Refusal { reason, .. } => {
                         let summary = format!("{reason:?}");
                         (again, None, summary.split(' ').next().unwrap_or_default().to_owned())

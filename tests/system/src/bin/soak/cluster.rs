@@ -76,6 +76,7 @@ impl Cluster {
         };
         cluster.execute(command(&cluster.server), &["certificates", "certificates", "--host", HOST]).await?;
         (1..=NODES).try_for_each(|node| cluster.spawn(node))?;
+        cluster.kv(&["init", "--wait", "60s"]).await?;
         cluster.kv(&["status", "--wait", "60s", "--settled"]).await?;
         let id = cluster.status().await?.cluster;
         cluster.id.get_or_init(|| id);

@@ -88,6 +88,7 @@ impl Site {
     /// Starts a new cluster on the first three machines.
     pub(super) async fn bootstrap(&mut self) {
         (1..=3).for_each(|machine| self.start(machine));
+        self.run_until_success("kv init").await;
         self.wait_until_ready().await;
         // On a busy machine, the detection of slow nodes would write to the shards. A new cluster rejects settings
         // until its level has risen.

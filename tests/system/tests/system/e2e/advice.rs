@@ -31,6 +31,7 @@ impl Machines {
     async fn bootstrap(line: fn(&Self, usize) -> String) -> Self {
         let mut machines = Self::new();
         (0..3).for_each(|machine| machines.start(machine, &line(&machines, machine)));
+        machines.until_output("kv init -o table", "OK").await;
         machines.until_output("kv put key kept -o table", "OK").await;
         machines.wait_until_healthy().await;
         machines
@@ -142,16 +143,16 @@ async fn advice_leads_from_no_flag_to_three_nodes_and_through_the_loss_of_the_on
     let message = machines.exits_with(0, "no cluster").await;
     let first = format!("kv-server serve {}", quoted(&message, "--peers"));
     machines.start(0, &first);
+    let advice = machines.until_output("kv status --timeout 500ms", "waiting for `kv init`").await;
+    let init = format!("{} -o table", quoted(&advice, "kv init"));
+    machines.until_output(&init, "created cluster").await;
+    machines.until_output(&init, "already exists; nothing was changed").await;
     machines.until_output("kv put key kept -o table", "OK").await;
 
     for (machine, adviser) in [(1, "kv status -o table"), (2, "kv doctor -o table")] {
         let advice = machines.until_output(adviser, "kv-server serve").await;
         machines.start(machine, quoted(&advice, "kv-server serve --peers"));
     }
-    let ask_new_node = format!("kv status --endpoints {}", machines.client(1));
-    let advice = machines.until_output(&ask_new_node, "--cluster-id").await;
-    let first = format!("{first} {}", quoted(&advice, "--cluster-id"));
-    machines.start(0, &first);
     machines.wait_until_healthy().await;
 
     machines.wipe(0);
@@ -225,6 +226,19 @@ async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_lone_survivor_that_lists_only_itself_grows_to_three_nodes_without_a_restart() {
+    let mut machines = Machines::bootstrap(Machines::with_ids).await;
+    (1..3).for_each(|machine| machines.wipe(machine));
+    machines.processes = Default::default();
+
+    let report = machines.until_output("kv-server recover data/1", "--apply").await;
+    machines.until_output(quoted(&report, "kv-server recover data/1"), "The cluster continues").await;
+    (0..3).for_each(|machine| machines.start(machine, "kv-server serve --peers HOST:PORT --peer HOST:PORT --data DIR"));
+    machines.wait_until_healthy().await;
+}
+
+#[tokio::test]
 #[cfg(target_os = "linux")]
 #[ignore = "slow"]
 async fn a_name_that_resolves_to_loopback_is_reported_to_clients_with_a_flag_to_fix_it() {
@@ -242,6 +256,7 @@ async fn a_name_that_resolves_to_loopback_is_reported_to_clients_with_a_flag_to_
     // Tests must not expose ports to other machines.
     let flag = quoted(&advice, "--peer-listen").replace("0.0.0.0", "127.0.0.1");
     machines.start(0, &format!("{line} {flag}"));
+    machines.until_output("kv init -o table", "OK").await;
     machines.until_output("kv put key kept -o table", "OK").await;
 }
 

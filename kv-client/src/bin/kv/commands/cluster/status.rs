@@ -28,7 +28,7 @@ pub(crate) struct Status {
 }
 
 /// How often `--wait` polls the cluster status.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints the cluster status. With `--wait`, first waits until every shard has a leader, all nodes have caught up and
 /// no restore is blocking clients, or until the timeout expires.

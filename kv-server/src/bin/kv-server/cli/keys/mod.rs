@@ -36,11 +36,7 @@ pub(crate) struct Keys {
     node: Option<u64>,
     /// The ids and peer addresses of all members: 1=host:port,2=host:port.
     ///
-    /// A node with an empty data directory waits up to 1.5 s before bootstrapping a new cluster. If a member of an
-    /// existing cluster contacts it, it doesn't bootstrap.
-    ///
-    /// The list needs no updates after the bootstrap: a node with --cluster-id needs only its own entry. If you switch
-    /// to --peers later, add --cluster-id in the same restart.
+    /// `kv init` creates the cluster from these nodes. The list needs no updates after that.
     #[arg(long, env = "KV_CLUSTER", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     cluster: Option<String>,
@@ -53,18 +49,15 @@ pub(crate) struct Keys {
     join: Option<String>,
     /// Peer addresses of the initial nodes, the same on every node: HOST:PORT,HOST:PORT. Requires --peer.
     ///
-    /// The listed nodes bootstrap the cluster, and other nodes join it. A node that starts with an empty data directory
-    /// at the address of an unresponsive member replaces that member.
+    /// `kv init` creates the cluster from the listed nodes, and other nodes join it. A node that starts with an empty data
+    /// directory at the address of an unresponsive member replaces that member.
     ///
-    /// A node doesn't bootstrap while a running cluster still lists an old node at the same address, so remove the old
+    /// `kv init` has no effect while a running cluster still lists an old node at the same address, so remove the old
     /// node from its cluster before you reuse its machine.
     #[arg(long, env = "KV_PEERS", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     peers: Option<String>,
-    /// The cluster's id, as shown by `kv status`. Set it after the first start, so that the node never bootstraps or
-    /// joins another cluster.
-    ///
-    /// A node that lists only itself in --peers or --cluster needs this option before other nodes can join it.
+    /// The id of the only cluster that this node may belong to, as shown by `kv status`.
     #[arg(long, env = "KV_CLUSTER_ID", value_name = "ID")]
     cluster_id: Option<String>,
     /// The address that peers use to reach this node: HOST:PORT. Required with --peers and --join; otherwise it is
@@ -426,7 +419,7 @@ impl Keys {
         };
 
         // A default would depend on the working directory. If started from a different one, the node would be empty,
-        // and would replace the real member or bootstrap a second cluster.
+        // and would replace the real member.
         let Some(data) = self.data.clone() else {
             return Err(config_error(
                 "no data directory was given; pass `--data DIR`. If this node has run with --node ID and without \

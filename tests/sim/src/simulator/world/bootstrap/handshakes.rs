@@ -174,6 +174,7 @@ fn summarize(message: &BootstrapMessage) -> String {
             other.lowest.map(|lowest| lowest.0 as u32),
             if other.bind { ", bind" } else { "" }
         ),
+        BootstrapMessage::Init(token) => format!("init for {:08x}", token.0 as u32),
         BootstrapMessage::Offer(record) => format!("the record of {}", record.cluster_id()),
         BootstrapMessage::Refusal { reason, .. } => format!("{reason:?}"),
     }

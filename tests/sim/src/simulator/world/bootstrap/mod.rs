@@ -4,8 +4,8 @@
 //! In such a run, each machine starts with an empty disk. At startup it reads the identity file, opens or creates the
 //! WAL, and gets its next steps from the core's `Bootstrapper`. The bootstrapper's messages travel over the simulated
 //! network, and its file is written and synced on the simulated disk. The node starts once the bootstrapper reports
-//! that the cluster is bootstrapped. `handshakes.rs` has the peer handshakes, `faults.rs` has the faults, and
-//! `restored_disks.rs` replaces disks with older copies of themselves.
+//! that the cluster is bootstrapped. `handshakes.rs` has the peer handshakes, `faults.rs` has the faults, `init.rs`
+//! has the operators, and `restored_disks.rs` replaces disks with older copies of themselves.
 //!
 //! `checks.rs` checks three properties: only one bootstrap record is ever in force; a node is told that its disk was
 //! wiped or its settings differ only if that is true; and every node eventually either takes part or refuses to.
@@ -17,6 +17,7 @@
 mod checks;
 mod faults;
 pub(crate) mod handshakes;
+pub(crate) mod init;
 mod restored_disks;
 pub mod steps;
 
@@ -248,6 +249,10 @@ impl World {
             let outputs = call(bootstrapper);
             self.perform_bootstrap_outputs(node, outputs);
         }
+        if self.machines[node].is_bootstrapping() {
+            let outputs = self.call_init(node);
+            self.perform_bootstrap_outputs(node, outputs);
+        }
     }
 
     /// Performs the bootstrapper's outputs in order, as the server does.
@@ -263,6 +268,7 @@ impl World {
                         self.trace.record([self.now, node as u64, file.incarnation.0 as u64]);
                         self.trace.log(self.now, || format!("n{} is {}", node + 1, describe_identity(&file)));
                         self.check_one_record();
+                        file.record.iter().for_each(|record| self.check_created_by_init(record));
                         let bootstrapper =
                             self.machines[node].member.as_mut().and_then(|member| member.bootstrapper.as_mut());
                         outputs.extend(bootstrapper.map_or_default(Bootstrapper::persisted));
