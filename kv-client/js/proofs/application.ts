@@ -5,16 +5,16 @@ import { connect } from "kv-client";
 import { startPlayground } from "./playground.js";
 
 const playground = await startPlayground();
-const kv = connect(playground.sockets, { ticket: playground.ticket });
-const room = kv.topic("room.7");
-await room.create();
-await room.publish("hello");
+{
+  await using kv = connect(playground.sockets, { ticket: playground.ticket });
+  const room = kv.topic("room.7");
+  await room.create();
+  await room.publish("hello");
 
-for await (const event of await room.subscribe({ from: "last:50" })) {
-  assert.equal(event.type, "message");
-  assert.equal(event.text(), "hello");
-  break;
+  for await (const event of await room.subscribe({ from: "last:50" })) {
+    assert.equal(event.type, "message");
+    assert.equal(event.text(), "hello");
+    break;
+  }
 }
-
-kv.close();
 await playground.stop();

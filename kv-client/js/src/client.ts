@@ -1,3 +1,5 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
 import { type Bytes, randomHex } from "./bytes.js";
 import { READY } from "./call.js";
 import { Calls } from "./calls.js";
@@ -135,6 +137,11 @@ export class Client {
   /** Closes the client immediately. Pending calls and `for await` loops throw, so await your writes first. */
   close(): void {
     this.#calls.connection.close(new KvError("Closed", "the client is closed"));
+  }
+
+  /** Calls `close` at the end of an `await using` block. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
   }
 
   topic(name: string): Topic {

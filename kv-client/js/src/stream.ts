@@ -21,7 +21,7 @@ const MOST_CHARACTERS = 4 << 20;
  * A stream of events to read with `for await`. The loop exits normally only on `break` or `close()`. If the stream ends
  * for any other reason, the loop throws.
  */
-export interface Stream<Event> extends AsyncIterableIterator<Event> {
+export interface Stream<Event> extends AsyncIterableIterator<Event>, AsyncDisposable {
   /** The position after the last event read. To resume, pass it to `subscribe` as `from`, or to `watch` as `after`. */
   readonly position: string;
   close(): void;
@@ -165,6 +165,10 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
   close(): void {
     this.#isClosed = true;
     this.abort(undefined);
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
   }
 
   abort(reason: unknown): void {

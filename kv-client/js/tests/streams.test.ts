@@ -9,6 +9,20 @@ scripted("a subscription resumes before its first message", async (script) => {
   assert.equal((await script.accept()).take("subscribe").params.from, "p0");
 });
 
+scripted("`await using` closes a stream and a client", async (script, kv) => {
+  const { socket, stream } = await script.subscribe({ from: "now" });
+  {
+    await using _ = stream;
+  }
+  socket.take("cancel");
+  assert.equal((await stream.next()).done, true);
+
+  {
+    await using _ = kv;
+  }
+  await assert.rejects(kv.get("key"), { kind: "Closed" });
+});
+
 scripted("a second recovery repeats no message", async (script) => {
   let { socket, call, stream } = await script.subscribe({ from: "last:50" });
   for (const offset of [0, 1, 2]) {
