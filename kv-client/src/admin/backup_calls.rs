@@ -30,7 +30,7 @@ use tokio::{
     sync::OnceCell,
     time::{Instant, sleep, timeout},
 };
-use tonic::{Code, Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, Status, transport::Channel};
 
 use super::activity::Activity;
 use crate::{
@@ -186,13 +186,14 @@ impl Nodes {
         let client = BackupClient::new(channel.map_err(|reason| unreachable_error(&reason.to_string()))?.clone());
 
         let sent = send(client, dialer.request(message)).await;
-        sent.map(Response::into_inner).map_err(|status| match status.code() {
-            Code::Unimplemented => {
-                Error::invalid(format!("node {node} runs a version without backups; upgrade it first"))
+        sent.map(Response::into_inner).map_err(|status| {
+            if convert::is_denial(&status) {
+                Error::denied(status.message().to_owned())
+            } else if status.details().is_empty() {
+                unreachable_error(status.message())
+            } else {
+                convert::status(&status)
             }
-            _ if convert::is_denial(&status) => Error::denied(status.message().to_owned()),
-            _ if status.details().is_empty() => unreachable_error(status.message()),
-            _ => convert::status(&status),
         })
     }
 

@@ -1,7 +1,5 @@
 //! Persistent cluster policy set by administrators: upgrade holds, standing invitations and settings.
 
-use futures_util::future::join_all;
-use kv_core::{level::Level, types::NodeId};
 use kv_proto::v1::{ChangePolicyRequest, SettingChange, change_policy_request::Change, cluster_client::ClusterClient};
 use tokio::time::timeout_at;
 
@@ -17,39 +15,18 @@ impl Admin {
     /// can still be rolled back.
     ///
     /// # Errors
-    /// Fails with `Unsupported` below level 3, where the level can only be held with the server's `--hold-level` flag.
+    /// Fails if the meta shard is unavailable. If the outcome is unknown, retry the call.
     pub async fn hold_upgrade(&self) -> Result<()> {
-        let level = self.layout().await?.level;
-        if level < Level::POLICY.0 {
-            let message = format!(
-                "a cluster at level {level} can't store a hold; start each upgraded node with --hold-level instead"
-            );
-            return Err(Error::not_applied(ErrorKind::Unsupported, message));
-        }
         self.change_policy(Some(Change::HoldLevel(true))).await.map(drop)
     }
 
-    /// Lifts the upgrade hold, which keeps the cluster at its current feature level. This also clears the
-    /// `--hold-level` flag on every node that responds. Once all nodes have been responding for a minute, the feature
-    /// level rises irreversibly.
+    /// Lifts the upgrade hold, which keeps the cluster at its current feature level. Once all nodes are upgraded and have
+    /// been responding for a minute, the feature level rises irreversibly.
     ///
     /// # Errors
-    /// Fails with `Unsupported` if a node has not been upgraded. If the outcome is unknown, retry the call.
+    /// Same as [`Admin::hold_upgrade`].
     pub async fn finish_upgrade(&self) -> Result<()> {
-        let mut nodes = self.nodes().await?;
-        nodes.retain(|node| node.report.is_ok());
-        if nodes.is_empty() {
-            return Err(Error::not_applied(ErrorKind::Unavailable, "no node answers"));
-        }
-        // The first pass only reads the policy, to detect nodes that are not upgraded before any hold is lifted.
-        for change in [None, Some(Change::HoldLevel(false))] {
-            let results = join_all(nodes.iter().map(|node| self.send_policy_change(node.node, change.clone()))).await;
-            let outcome = if change.is_none() { Outcome::NotApplied } else { Outcome::Unknown };
-            results
-                .into_iter()
-                .try_for_each(|results| results.map(drop).map_err(|error| error.with_outcome(outcome)))?;
-        }
-        Ok(())
+        self.change_policy(Some(Change::HoldLevel(false))).await.map(drop)
     }
 
     /// Adds a standing invitation, which allows nodes on any host that matches `pattern` to join a TLS-enabled cluster.
@@ -101,16 +78,11 @@ impl Admin {
     }
 
     async fn change_policy(&self, change: Option<Change>) -> Result<Vec<String>> {
-        let detail = fetch_cluster_detail(self.backend.cluster(self.backend.call_deadline(None)).await?).await?;
-        match nodes_to_ask(&detail.status).first() {
-            Some(node) => self.send_policy_change(*node, change).await,
-            None => Err(Error::not_applied(ErrorKind::Unavailable, "no node answers")),
-        }
-    }
+        let cluster = self.backend.cluster(self.backend.call_deadline(None)).await?;
+        let nodes = nodes_to_ask(&fetch_cluster_detail(cluster).await?.status);
+        let &node = nodes.first().ok_or_else(|| Error::not_applied(ErrorKind::Unavailable, "no node answers"))?;
 
-    async fn send_policy_change(&self, node: NodeId, change: Option<Change>) -> Result<Vec<String>> {
         let deadline = self.backend.call_deadline(None);
-        let cluster = self.backend.cluster(deadline).await?;
         let channel = connect(cluster, node).await?;
         let request = cluster.dialer.request(ChangePolicyRequest { change, forwarded: false });
         match timeout_at(deadline, ClusterClient::new(channel).change_policy(request)).await {

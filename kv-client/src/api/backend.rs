@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either};
-use kv_core::{error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, watch::WatchToken};
+use kv_core::{error::Error as CoreError, range::KeyRange, shard_map::ShardMap, watch::WatchToken};
 use kv_proto::v1;
 use tokio::{
     runtime::{self, Handle},
@@ -90,9 +90,6 @@ pub trait Relay: Debug + Send + Sync {
         call: v1::op::Operation,
         time: Duration,
     ) -> BoxFuture<'_, std::result::Result<v1::result::Result, CoreError>>;
-
-    /// Returns the cluster feature level, which determines the formats and features that the cluster may use.
-    fn level(&self) -> Level;
 
     /// Returns the maximum number of bytes that a topic subscriber should prefetch. The limit exists because all
     /// subscribers in the node's process share its memory.
@@ -406,16 +403,6 @@ impl Backend {
             Store::Snapshot { .. } => {
                 Err(Error::not_applied(ErrorKind::Invalid, "a snapshot does not support watches"))
             }
-        }
-    }
-
-    /// Returns the latest cluster feature level known to the client. The level determines which formats and features
-    /// the cluster may use, and it never decreases.
-    pub(super) async fn level(&self) -> Result<Level> {
-        match &self.shared.store {
-            Store::Cluster(_) | Store::Snapshot { .. } => self.with_map(None, |map| map.members.level).await,
-            Store::Local(_) => Ok(Level::NEWEST),
-            Store::Relayed(relay) => Ok(relay.level()),
         }
     }
 

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     admin::backup_calls::Nodes,
     api::client::Client,
-    import::{needed_level, with_new_topic_id},
+    import::with_new_topic_id,
     model::{
         keys::Keys,
         types::{Consistency, KeyEntry},
@@ -183,7 +183,6 @@ impl Verified {
         let write = |mut batch: Vec<KeyEntry>| async move {
             batch.iter_mut().for_each(|entry| entry.value = with_new_topic_id(&entry.key, entry.value.clone(), salt));
             let keys = batch.len() as u64;
-            check_timers(nodes, &batch)?;
             put(nodes, pacing, restore, batch).await.map(|()| keys)
         };
         let writes = self.batches(at, wants).map_ok(write).try_buffer_unordered(CONCURRENCY_MAX);
@@ -395,24 +394,6 @@ async fn record_on_shard(
             Err(error) => retries.after(error).await?,
         }
     }
-}
-
-/// Fails if the cluster's feature level is too low for the topic records in `batch`. Restoring them anyway could lose
-/// data: for example, a cluster at a lower level would silently drop delayed messages when they become due.
-fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
-    let needs = batch.iter().filter_map(|entry| Some((needed_level(&entry.key, &entry.value)?, &entry.key)));
-    let Some((needed, key)) = needs.max() else { return Ok(()) };
-    let level = nodes.with_map(|map| Some(map.map().members.level))?;
-    if level >= needed {
-        return Ok(());
-    }
-    Err(Error::Invalid(format!(
-        "the key \"{}\" belongs to a topic that is ordered, or has delayed messages or retries. That needs level {}, \
-         and the cluster has level {level}. Finish its upgrade and run the restore again, or cancel it with `kv \
-         restore --cancel`",
-        shown(key),
-        needed
-    )))
 }
 
 /// Writes a batch of restored entries to the shards that own them. After a failure, the remaining entries are routed

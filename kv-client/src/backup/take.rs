@@ -22,7 +22,6 @@ use kv_core::{
         KEEP_MICROS, OfferedFiles, ShardCut,
     },
     error::{Error as CoreError, ErrorKind},
-    level::Level,
     types::{META_SHARD, NodeId, ShardId},
 };
 use kv_proto::{convert::unexpected_answer, limits::BACKUP_READS_MAX, v1};
@@ -117,8 +116,7 @@ pub struct Taken {
     pub pause: Duration,
     /// Number of older backups that were pruned, or the error that prevented pruning.
     pub removed: Result<usize>,
-    /// Whether the cluster recorded the time of this backup, for display in `kv status`. This requires cluster feature
-    /// level 3.
+    /// Whether the cluster recorded the time of this backup, for display in `kv status`.  
     pub is_noted: bool,
 }
 
@@ -161,10 +159,8 @@ impl Store {
     /// The backup continues as long as it makes progress. It fails if the nodes make no progress for a minute, or for
     /// the client's deadline if that is longer.
     ///
-    /// Writes are paused briefly while the shards are checkpointed. At cluster feature level 5, the nodes resume writes
-    /// automatically, and the backup reflects a single point in time. At lower levels, the calling process resumes
-    /// writes. In case that process dies, the pause has a time limit of eight round trips, clamped to between 0.5 and
-    /// 10 s. If an attempt needs a longer pause, the next attempt requests a higher limit.
+    /// Writes are paused briefly while the shards are checkpointed. The nodes resume writes automatically, and the
+    /// backup reflects a single point in time.
     ///
     /// Files are copied as the nodes store them, so compressed files stay compressed. Up to eight 8 MiB parts are
     /// uploaded concurrently, with the checksums that S3 Object Lock requires. Without delete permission on the store,
@@ -521,9 +517,7 @@ impl BackupRun<'_> {
             let send =
                 |mut node: v1::backup_client::BackupClient<_>, request| async move { node.note_backup(request).await };
             let Err(error) = self.nodes.call_leader(META_SHARD, request, send).await else { return true };
-            let can_record =
-                self.nodes.with_map(|map| Some(map.map().members.level >= Level::BACKUP_NOTES)) == Ok(true);
-            if !can_record || retries.after(error).await.is_err() {
+            if retries.after(error).await.is_err() {
                 return false;
             }
         }

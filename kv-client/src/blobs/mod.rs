@@ -19,8 +19,7 @@
 //! * A commit requires the upload's registration to be unchanged, and a collector changes or deletes the registration
 //!   before deleting any piece. So only one of the two can succeed.
 //! * Pieces are written and deleted synchronously. Manifests and registrations change only in transactions with several
-//!   hash tags, whose commit decisions a backup delays. So a backup contains all pieces of every manifest, even below
-//!   cluster level 5, where it is not a point-in-time snapshot.
+//!   hash tags, whose commit decisions a backup delays. So a backup contains all pieces of every manifest.
 
 mod collector;
 mod delete;

@@ -21,7 +21,7 @@ use kv_core::topic::Name;
 
 pub(crate) use self::catalog::{Catalog, Chosen};
 pub use crate::api::records::{is_part, may_have_parts};
-pub(crate) use crate::api::topics::import::{needed_level, with_new_topic_id};
+pub(crate) use crate::api::topics::import::with_new_topic_id;
 use crate::{
     api::{
         client::Client,

@@ -185,17 +185,7 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
     let (topic, waiting) = queue_with_scattered_retries(&client, "jobs").await;
     assert_eq!(subscribed(&topic).await, waiting);
     check_from_the_end(&topic, &waiting).await;
-    assert_eq!(topic.group("old").rewind(Start::Now).await.unwrap(), 0, "a rewind waits for no level");
-    client.admin().hold_upgrade().await.unwrap();
 
-    // The import must be rejected, because level 4 would lose the messages listed in level 5's pages.
-    let newer = MemoryKv::new().client();
-    queue_with_scattered_retries(&newer, "paged").await;
-    let page = newer.scan_prefix("topics/paged/{paged/0}s/").await.unwrap().remove(0);
-    let error = Import::new(&client, ImportOptions::default()).put(page.key, page.value, None).await.unwrap_err();
-    assert!(error.to_string().contains("level 5"), "{error}");
-
-    client.admin().finish_upgrade().await.unwrap();
     cluster.kill(1).unwrap();
     cluster.configure(1, |config| config.settings.level = Level::NEWEST).unwrap();
     cluster.restart(1).unwrap();

@@ -327,10 +327,10 @@ fn every_listing_says_what_the_cluster_is_missing() {
         }
     };
     let mut cluster = Cluster::start(3);
-    cluster.store.lock().map.level = 2;
-    says(&cluster, "the cluster works at level 2; it rises to 7");
+    cluster.store.lock().map.level = 6;
+    says(&cluster, "the cluster works at level 6; it rises to 7");
     cluster.store.lock().map.level = 1;
-    says(&cluster, "members can change once the nodes have agreed");
+    says(&cluster, "this version serves no clients at level 1");
     cluster.raise_level();
     assert_eq!(json(&kv(&cluster, &["status", "-o", "json"]))["notes"], serde_json::json!([]));
     cluster.kill(2);
@@ -446,10 +446,9 @@ fn status_waits_for_a_node_that_is_off_only_while_it_is_needed_and_settles_with_
 }
 
 #[test]
-fn a_removal_is_taken_back_with_its_plans() {
+fn a_removal_is_taken_back() {
     let cluster = Cluster::start(3);
-    // Use level 2, because from level 3 on the cluster withdraws the plans automatically.
-    cluster.store.lock().map.level = 2;
+    cluster.raise_level();
     cluster.store.lock().members.stage_max = Some(Stage::Planned);
     assert_eq!(code(&kv(&cluster, &["node", "remove", "2", "--yes"])), 0);
     for expected_text in
@@ -458,7 +457,6 @@ fn a_removal_is_taken_back_with_its_plans() {
         assert_eq!(text(&kv(&cluster, &["node", "remove", "2", "--cancel"]).stdout), expected_text);
     }
     assert_eq!(code(&kv(&cluster, &["node", "remove", "9", "--cancel"])), 2);
-    assert_eq!(cluster.store.lock().map.plans, []);
 }
 
 #[test]

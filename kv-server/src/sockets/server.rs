@@ -3,7 +3,6 @@
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use kv_client::{Client, ClientBuilder};
-use kv_core::level::Level;
 use tokio::{
     task::{LocalSet, spawn_local},
     time::sleep,
@@ -139,7 +138,7 @@ impl SocketServer {
     async fn serve(self, stop: CancellationToken) -> Result<(), Failure> {
         let service = Service::start_with(self.client.clone(), self.limits, self.origins, self.tls);
         spawn_local(replacement::watch(self.builder, self.client.clone(), service.clone()));
-        spawn_local(report_start(self.client, service.clone(), self.started));
+        spawn_local(report_start(service.clone(), self.started));
         if let Some(listener) = self.probes {
             spawn_local(probes::serve(listener, service.clone()));
         }
@@ -175,22 +174,11 @@ fn within_file_limit(mut limits: Limits) -> Limits {
     limits
 }
 
-/// Waits until the service is ready and then signals `started`. Logs a warning if the cluster's feature level is too
-/// low for publishing.
-async fn report_start(client: Client, service: Service, started: CancellationToken) {
+/// Waits until the service is ready and then signals `started`.
+async fn report_start(service: Service, started: CancellationToken) {
     while !service.is_ready() {
         sleep(READY_POLL_INTERVAL).await;
     }
     tracing::info!("the server is ready");
     started.cancel();
-
-    if let Ok(level) = client.level().await
-        && level < Level::TOPIC_TIMERS
-    {
-        tracing::warn!(
-            cluster_level = level.0,
-            "publishing needs a cluster at level 4; a new cluster reaches it automatically, otherwise see `kv node \
-             list`"
-        );
-    }
 }

@@ -50,9 +50,9 @@ fn certificates(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 fn backup(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
-    // Only the meta shard's leader reports backups, and only at cluster level 3 or higher.
+    // Only the meta shard's leader reports backups.
     let leader = &answers.get(&layout.shard(META_SHARD)?.leader?)?.status;
-    leader.backups.filter(|_| layout.level >= Level::BACKUP_NOTES.0)?;
+    leader.backups?;
     let Some(last) = layout.last_backup else {
         let is_old = answers.values().any(|answer| Duration::from_millis(answer.status.uptime_ms) > BACKUP_AGE_MAX);
         let bytes = layout.shards.iter().filter_map(|shard| shard.data_bytes).fold(0, u64::saturating_add);

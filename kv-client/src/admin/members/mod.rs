@@ -71,8 +71,7 @@ impl Admin {
     }
 
     /// Transfers leadership of a shard to a node that holds one of its replicas, and makes that node the preferred
-    /// leader. If the cluster's feature level is too low for membership changes, the preferred leader can't be changed,
-    /// and takes leadership back after a while.
+    /// leader.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Order {
         Order::new(self, Request::TransferLeadership { shard, to })
     }

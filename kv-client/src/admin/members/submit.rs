@@ -6,7 +6,6 @@
 use std::{sync::Arc, time::Duration};
 
 use kv_core::{
-    level::Level,
     shard_map::Standing as Wanted,
     types::{NodeId, ShardId},
 };
@@ -54,20 +53,7 @@ pub(crate) struct Submitter<'a> {
 impl Submitter<'_> {
     /// Submits an operation, and returns the cluster state in which it will be complete.
     pub(crate) async fn submit(&self, what: &Request) -> Result<Goal> {
-        let layout = fetch_cluster_detail(self.cluster).await?.layout;
-        self.submit_with_layout(&layout, what).await.map_err(|error| {
-            if !error.is_transient()
-                || layout.supports_membership_changes()
-                || matches!(what, Request::TransferLeadership { .. })
-            {
-                return error;
-            }
-            let cause = "the nodes have not agreed on their version yet, which takes a minute after an upgrade";
-            Error::not_applied(error.kind(), format!("{cause}; {}", error.message())).with_outcome(error.outcome())
-        })
-    }
-
-    async fn submit_with_layout(&self, layout: &Layout, what: &Request) -> Result<Goal> {
+        let layout = &fetch_cluster_detail(self.cluster).await?.layout;
         match what {
             Request::Accept => self.send(&AdminOperation::Accept).await.map(|()| Goal::Accepted),
             Request::Drain(node) => {
@@ -110,17 +96,8 @@ impl Submitter<'_> {
     }
 
     async fn cancel_drain(&self, layout: &Layout, node: NodeId) -> Result<Goal> {
-        let was_leaving = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
+        layout.member(node)?;
         self.set_member_state(node, Wanted::Active).await?;
-        // At level 3 and higher, the cluster withdraws these plans itself, in the same Raft entry.
-        if was_leaving && layout.level < Level::PLAN_WITHDRAWAL.0 {
-            let layout = fetch_cluster_detail(self.cluster).await?.layout;
-            let drops = |shard: &Shard| shard.nodes().contains(&node) && !shard.planned_nodes().contains(&node);
-            for shard in layout.shards.iter().filter(|shard| drops(shard)) {
-                let nodes_of = |shard: &Shard| Ok(if drops(shard) { shard.nodes() } else { shard.planned_nodes() });
-                self.place(&layout, shard.shard, nodes_of).await?;
-            }
-        }
         Ok(Goal::Active(node))
     }
 
@@ -221,8 +198,7 @@ impl Submitter<'_> {
     }
 
     /// Transfers leadership of a shard to `to` and makes that node the preferred leader, because leadership would
-    /// otherwise return to the current preferred leader. A cluster below feature level 2 can't change the preferred
-    /// leader.
+    /// otherwise return to the current preferred leader.
     async fn transfer_leadership(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Goal> {
         let known = layout.known_shard(shard)?;
         let member_state = layout.member(to)?.standing;
@@ -232,18 +208,16 @@ impl Submitter<'_> {
         if !member_state.takes_replicas() {
             return Err(invalid(format!("node {to} is {}, so it can't become a leader", member_state.name())));
         }
-        if layout.supports_membership_changes() {
-            let to_first = |shard: &Shard| {
-                let mut nodes = shard.planned_nodes();
-                nodes.sort_by_key(|node| *node != to);
-                Ok(nodes)
-            };
-            // Send the plan even if the node is already preferred, so that the cluster marks the choice as an
-            // operator's. Skip that while the shard is changing: during a split the cluster would reject the plan,
-            // which must not block the leadership transfer.
-            let can_mark = layout.level >= Level::LEADER_PLACEMENT.0 && layout.known_shard(shard)?.reason.is_none();
-            self.plan(layout, shard, can_mark, to_first).await?;
-        }
+        let to_first = |shard: &Shard| {
+            let mut nodes = shard.planned_nodes();
+            nodes.sort_by_key(|node| *node != to);
+            Ok(nodes)
+        };
+        // Send the plan even if the node is already preferred, so that the cluster marks the choice as an
+        // operator's. Skip that while the shard is changing: during a split the cluster would reject the plan,
+        // which must not block the leadership transfer.
+        let can_mark = known.reason.is_none();
+        self.plan(layout, shard, can_mark, to_first).await?;
         self.send(&AdminOperation::TransferLeadership { shard, to }).await?;
         Ok(Goal::Led(shard, to))
     }

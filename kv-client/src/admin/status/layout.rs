@@ -19,16 +19,13 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// The lowest cluster feature level that supports membership changes.
-const MEMBERSHIP_CHANGE_LEVEL: u32 = 2;
-
 /// A cluster's members and replica placement, returned by [`Admin::layout`](crate::admin::Admin::layout).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Layout {
     /// The version of the shard map that this layout is based on.
     pub map_version: MapVersion,
-    /// The cluster's feature level. Membership changes require level 2 or higher.
+    /// The cluster's feature level. Clients are served from level 6 on.
     pub level: u32,
     /// Whether the cluster's feature level is held until [`Admin::finish_upgrade`](crate::admin::Admin::finish_upgrade)
     /// is called.
@@ -314,11 +311,6 @@ impl Layout {
     /// in `planned`.
     pub(crate) fn can_place_replica(&self, node: &Node, planned: &[NodeId]) -> bool {
         node.standing.takes_replicas() && !node.is_silent() && !self.shares_host(node, planned)
-    }
-
-    /// Returns whether the cluster's feature level is high enough for membership changes.
-    pub(crate) fn supports_membership_changes(&self) -> bool {
-        self.level >= MEMBERSHIP_CHANGE_LEVEL
     }
 
     /// Returns the cluster member with the given id.

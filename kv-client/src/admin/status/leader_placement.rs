@@ -18,21 +18,14 @@ impl Layout {
     }
 
     /// Returns whether the cluster may still reassign the shards' preferred leaders automatically.
-    ///
-    /// If the cluster's feature level is too low for this, returns whether it can reach the required level. It can't
-    /// while the upgrade is on hold, a node is unresponsive, or a network link is broken.
     #[must_use]
     pub fn is_placing_leaders(&self) -> bool {
         let setting = self.settings.iter().find(|setting| setting.name == Setting::Leaders.name());
         let has_all_reports =
             setting.is_some_and(|setting| setting.in_force.values().map(Vec::len).sum::<usize>() == self.nodes.len());
-        if self.level < Level::LEADER_PLACEMENT.0 {
-            return !self.is_level_held && self.broken_links.is_empty() && has_all_reports;
-        }
-
         match &self.outlook {
             Some(outlook) => outlook.is_reordering,
-            // The meta shard's leader was queried just before the level rose, or before it became leader.
+            // The meta shard's leader was queried just before it became leader.
             None => has_all_reports,
         }
     }
@@ -88,49 +81,31 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_whose_level_is_about_to_rise_has_yet_to_place_its_leaders() {
-        assert!(layout(Level::FIRST, Some(status())).is_placing_leaders());
-        assert!(layout(Level::TOPICS, Some(status())).is_placing_leaders());
-    }
-
-    #[test]
-    fn a_cluster_whose_level_can_not_rise_places_no_leaders() {
-        let unreached = vec![v1::UnreachedPeer { node: 2, address: "host-2:1".into(), reason: "refused".into() }];
-        for (obstacle, first) in [
-            ("a hold", Some(v1::StatusResponse { holds_level: true, ..status() })),
-            ("a broken link", Some(v1::StatusResponse { unreached, ..status() })),
-            ("a silent node", None),
-        ] {
-            assert!(!layout(Level::TOPICS, first).is_placing_leaders(), "{obstacle}");
-        }
-    }
-
-    #[test]
-    fn at_the_required_level_leaders_are_placed_once_the_planner_reports_it() {
+    fn leaders_are_placed_once_the_planner_reports_it() {
         for (is_reordering, expected) in [(None, true), (Some(true), true), (Some(false), false)] {
             let outlook = is_reordering.map(|is_reordering| v1::Outlook { is_reordering, ..Default::default() });
             let first = v1::StatusResponse { outlook, ..status() };
-            let is_placing = layout(Level::LEADER_PLACEMENT, Some(first)).is_placing_leaders();
+            let is_placing = layout(Level::NEWEST, Some(first)).is_placing_leaders();
             assert_eq!(is_placing, expected, "{is_reordering:?}");
         }
     }
 
     #[test]
     fn the_level_rises_once_all_nodes_run_this_version() {
-        assert!(layout(Level::FOURTH, Some(status())).is_level_rising());
+        assert!(layout(Level::SHARED_LOCKS, Some(status())).is_level_rising());
         assert!(!layout(Level::NEWEST, Some(status())).is_level_rising());
 
         for (obstacle, first) in [
             ("a hold", Some(v1::StatusResponse { holds_level: true, ..status() })),
-            ("an older build", Some(v1::StatusResponse { version: "0.1.3".to_owned(), ..status() })),
+            ("an older build", Some(v1::StatusResponse { version: "0.1.7".to_owned(), ..status() })),
             ("a silent node", None),
         ] {
-            assert!(!layout(Level::FOURTH, first).is_level_rising(), "{obstacle}");
+            assert!(!layout(Level::SHARED_LOCKS, first).is_level_rising(), "{obstacle}");
         }
     }
 
     #[test]
     fn a_planner_that_does_not_answer_is_not_waited_for() {
-        assert!(!layout(Level::LEADER_PLACEMENT, None).is_placing_leaders());
+        assert!(!layout(Level::NEWEST, None).is_placing_leaders());
     }
 }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use kv_core::{
-    level::Level,
     placement::Zones,
     types::{NodeId, ShardId},
 };
@@ -78,7 +77,7 @@ impl Layout {
     /// do so once the operator has allowed automatic changes.
     pub(crate) fn is_spread_due(&self, shard: &Shard) -> bool {
         let voters = shard.nodes();
-        if self.level < Level::ZONE_PLACEMENT.0 || self.crowding(&voters) <= 1 {
+        if self.crowding(&voters) <= 1 {
             return false;
         }
         let is_eligible = |node: &&Node| {

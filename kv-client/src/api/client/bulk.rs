@@ -40,8 +40,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails with `Overloaded` if too many snapshots are open. Snapshots require cluster feature level 5. At a lower
-    /// level, the call fails with `Invalid`. Other errors are the same as for [`Client::scan`].
+    /// Fails with `Overloaded` if too many snapshots are open. Other errors are the same as for [`Client::scan`].
     pub fn snapshot(&self, keys: impl Into<Keys>) -> OpenSnapshot {
         OpenSnapshot::new(self.backend.clone(), keys.into())
     }

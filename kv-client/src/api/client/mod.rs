@@ -287,7 +287,7 @@ impl Client {
     }
 
     /// Removes a key's time to live, so that it never expires. The key's value and revision don't change, so watches
-    /// are not notified. The write always uses `Durability::Sync`. Requires cluster feature level 3 or higher.
+    /// are not notified. The write always uses `Durability::Sync`.
     ///
     /// # Errors
     /// Same as [`Client::renew`].
@@ -384,12 +384,5 @@ impl Client {
     #[must_use]
     pub fn zone_warning(&self) -> Option<String> {
         self.backend.found()?.cluster.routing.router().zone_warning()
-    }
-
-    /// Returns the cluster feature level, as recorded in the client's shard map. The level determines which formats and
-    /// features the cluster may use.
-    #[doc(hidden)] // Used by kv-server.
-    pub async fn level(&self) -> Result<kv_core::level::Level> {
-        self.backend.level().await
     }
 }

@@ -138,8 +138,6 @@ impl Increment {
     /// The bound doesn't apply to a positive amount, so a counter that is already too low can still rise. An amount of
     /// 0 checks both this bound and [`at_most`](Self::at_most).
     ///
-    /// Bounds require cluster feature level 6. At a lower level, the call fails without writing anything.
-    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
     /// # let client = kv_client::testing::MemoryKv::new().client();

@@ -143,8 +143,7 @@ impl Put {
     /// case, follow up with a put that has [`if_absent`](Self::if_absent) and a [`ttl`](Self::ttl). The put waits for
     /// its result even with `Durability::Async`.
     ///
-    /// If both this method and [`ttl`](Self::ttl) are called, the last call wins. Requires cluster feature level 3.
-    /// Below level 6, an absent key is created without an expiry time.
+    /// If both this method and [`ttl`](Self::ttl) are called, the last call wins.
     pub fn keep_ttl(self) -> Self {
         self.lifetime(None, true)
     }

@@ -104,7 +104,7 @@ impl Delivery {
     /// Same as [`Self::ack`].
     pub async fn fail(&self, nack: impl Into<Nack>) -> Result<()> {
         let nack = nack.into();
-        self.end(self.group.disposition_for(&nack).await?).await
+        self.end(Disposition::of_nack(&nack)?).await
     }
 
     /// Returns the message to the group for redelivery after `pause`. If this was its last attempt, the message becomes
@@ -224,8 +224,7 @@ impl Nack {
         Self { pause: Some(pause), ..self }
     }
 
-    /// Dead-letters the message immediately, for failures that no retry can fix. This requires cluster feature level 4.
-    /// At a lower level, the cluster rejects it, and a worker falls back to reporting an ordinary failure.
+    /// Dead-letters the message immediately, for failures that no retry can fix.
     pub fn dead(self) -> Self {
         Self { is_final: true, ..self }
     }

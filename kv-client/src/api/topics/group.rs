@@ -4,11 +4,8 @@ use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
 use kv_core::{
-    level::Level,
     refusal::Refusal,
-    topic::{
-        self, Failure, Name, PARTITIONS_MAX, Partition, Retry, Settlement, Slot, TopicAction, TopicCommand, Tuning,
-    },
+    topic::{self, Failure, Name, PARTITIONS_MAX, Partition, Retry, Settlement, Slot, TopicAction, TopicCommand},
     types::Ttl,
 };
 
@@ -66,6 +63,12 @@ pub(super) enum Disposition {
 }
 
 impl Disposition {
+    /// Converts a negative acknowledgement into the form that is sent to the shard.
+    pub(super) fn of_nack(nack: &Nack) -> Result<Self> {
+        let pause = nack.pause.map(pause_of).transpose()?;
+        Ok(Self::Failure(Failure { pause, is_final: nack.is_final, ..Failure::default() }.because(&nack.reason)))
+    }
+
     pub(super) fn of(verdict: Verdict) -> Result<Self> {
         Ok(Self::Verdict(match verdict {
             Verdict::Done => topic::Verdict::Done,
@@ -121,7 +124,7 @@ impl Group {
     ) -> Result<Vec<DeliveryId>> {
         let ids = Vec::from_iter(deliveries);
         let nack = nack.into();
-        self.settle_all(ids, &self.disposition_for(&nack).await?).await
+        self.settle_all(ids, &Disposition::of_nack(&nack)?).await
     }
 
     /// Adds the consumer group to the topic, and returns whether it is new. From then on, a queue retains messages
@@ -152,8 +155,7 @@ impl Group {
     /// message currently being processed is finished.
     ///
     /// # Errors
-    /// Fails with `NotFound` if the topic or the group doesn't exist, or `Invalid` if the cluster is below feature
-    /// level 4. If the outcome is unknown, retry the call.
+    /// Fails with `NotFound` if the topic or the group doesn't exist. If the outcome is unknown, retry the call.
     pub async fn rewind(&self, start: impl Into<Start>) -> Result<u64> {
         self.move_to(start.into(), Direction::Back).await
     }
@@ -165,8 +167,7 @@ impl Group {
     /// consumer are not.
     ///
     /// # Errors
-    /// Fails with `NotFound` if the topic or the group doesn't exist, or `Invalid` if the cluster is below feature
-    /// level 5. If the outcome is unknown, retry the call.
+    /// Fails with `NotFound` if the topic or the group doesn't exist. If the outcome is unknown, retry the call.
     pub async fn skip(&self, to: impl Into<Start>) -> Result<u64> {
         self.move_to(to.into(), Direction::Forward).await
     }
@@ -193,12 +194,11 @@ impl Group {
     async fn rewind_in(&self, partition: &Partition, topic_id: u64, name: &Name, offset: u64) -> Result<u64> {
         let before = self.topic.extra(partition, topic_id).await?;
         let own = before.group(name).filter(|own| own.retries > 0);
-        let cancels = own.is_some() && self.topic.lists_retries(partition).await?;
         let again = self.topic.run_and_sweep(partition, topic_id, TopicAction::Rewind(name.clone(), offset)).await?;
 
         // The rewind redelivers these messages, so cancel their retries to avoid delivering them twice. Retries
         // scheduled after the rewind must be kept.
-        if cancels && let Some(own) = own {
+        if let Some(own) = own {
             let is_replaced = |slot, retry: Retry| {
                 let is_older = match slot {
                     Slot::Timer { number, .. } => number < before.counter,
@@ -236,30 +236,12 @@ impl Group {
     /// messages that the remaining groups have finished with. Stop the group's consumers first, because their next
     /// request for messages would recreate the group.
     ///
-    /// Below cluster feature level 5, removing a group from a queue can also delete messages that this group was going
-    /// to retry. The first 128 of those messages are safe. Each of the others is deleted, unless another group had not
-    /// yet received it when it failed.
-    ///
     /// # Errors
     /// Fails with `NotFound` if the topic doesn't exist.
     pub async fn remove(&self) -> Result<bool> {
         let has_existed = self.topic.run_on_all_partitions(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0;
         self.topic.cancel_retries_of_removed_groups().await.map_err(|error| partial_failure(error, has_existed))?;
         Ok(has_existed)
-    }
-
-    /// Converts a negative acknowledgement into the form that is sent to the shard.
-    ///
-    /// A cluster below feature level 4 stores no failure reasons and only has the default backoff. For such a cluster,
-    /// a retryable failure is sent as a plain request to redeliver the message after a delay.
-    pub(super) async fn disposition_for(&self, nack: &Nack) -> Result<Disposition> {
-        let pause = nack.pause.map(pause_of).transpose()?;
-        if !nack.is_final && self.topic.client().backend.level().await? < Level::TOPIC_TIMERS {
-            return Ok(Disposition::Verdict(topic::Verdict::RetryAfter(
-                pause.unwrap_or(Tuning::default().backoff_min),
-            )));
-        }
-        Ok(Disposition::Failure(Failure { pause, is_final: nack.is_final, ..Failure::default() }.because(&nack.reason)))
     }
 
     async fn settle_all(&self, mut ids: Vec<DeliveryId>, disposition: &Disposition) -> Result<Vec<DeliveryId>> {

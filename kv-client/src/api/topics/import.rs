@@ -21,7 +21,6 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, future::try_join_all};
 use kv_core::{
     command::transaction::TRANSACTION_KEYS_MAX,
-    level::Level,
     topic::{Extra, Head, Index, KeyKind, Name, PARTITIONS_MAX, Partition, ReturnQueue, Slot},
     types::{Entry, Revision, Value},
 };
@@ -30,7 +29,6 @@ use tokio::sync::OnceCell;
 use super::{
     Topic,
     imported_delays::{Delay, preserve_order},
-    invalid,
     lifecycle::{SETTINGS, format_settings, ignore_error, parse_settings, partitions_of},
     record_key::TopicKey,
 };
@@ -137,24 +135,6 @@ fn decode_head(value: &Bytes) -> Option<Head> {
     Head::decode(entry_of(value)?).ok()
 }
 
-/// Returns the cluster feature level required to import one of a topic's keys, or `None` if any cluster that supports
-/// topics can import it.
-///
-/// Delayed messages, scheduled retries and ordered topics need level 4, or the messages or their ordering would be
-/// lost. Records that list the message offsets for which a partition's metadata has no space need level 5, or those
-/// messages would never reach a consumer group.
-pub(crate) fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
-    match Partition::of_key(key)?.1 {
-        KeyKind::Index | KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
-        KeyKind::Slot(_) => Some(Level::TOPIC_TIMERS),
-        KeyKind::Extra => {
-            let extra = Extra::decode(entry_of(value)?).ok()?;
-            (extra.is_ordered || extra.delayed.count + extra.retries > 0).then_some(Level::TOPIC_TIMERS)
-        }
-        _ => None,
-    }
-}
-
 /// Returns the value of an entry with the topic id in it XORed with `salt`. Entries that don't contain a topic id are
 /// returned unchanged. All keys of a topic must get the same salt.
 ///
@@ -211,8 +191,6 @@ pub(crate) struct TopicImport {
     /// `None` if the partition already belonged to an existing topic, or another import reserved it first.
     claims: Mutex<BTreeMap<Partition, Arc<OnceCell<Option<Revision>>>>>,
     parts: Mutex<TopicParts>,
-    /// The cluster feature level that each partition's shard is known to support, cached to avoid repeated checks.
-    levels: Mutex<BTreeMap<Partition, Level>>,
     delays: Mutex<BTreeMap<Partition, Vec<Delay>>>,
 }
 
@@ -227,7 +205,6 @@ impl TopicImport {
             is_free: OnceCell::new(),
             claims: Mutex::default(),
             parts: Mutex::default(),
-            levels: Mutex::default(),
             delays: Mutex::default(),
         }
     }
@@ -255,9 +232,6 @@ impl TopicImport {
             TopicKey::Settings | TopicKey::OfPartition(_, KeyKind::Head) => return Ok(()),
             TopicKey::OfPartition(partition, kind) => (partition, kind),
         };
-        if let Some(level) = needed_level(key, &value) {
-            self.check_level(&partition, level).await?;
-        }
         let Some(claim) = self.own_claim(&partition).await? else { return Ok(()) };
 
         if let (KeyKind::Slot(slot), Some(left), Some(entry)) = (kind, ttl, entry_of(&value))
@@ -274,24 +248,6 @@ impl TopicImport {
             None => guarded.put(key, value),
         };
         self.commit(put).await.map(drop)
-    }
-
-    async fn check_level(&self, partition: &Partition, level: Level) -> Result<()> {
-        if lock(&self.levels).get(partition) >= Some(&level) {
-            return Ok(());
-        }
-        match self.topic.check_level(partition, level).await {
-            Err(error) if error.kind() == ErrorKind::Invalid => Err(invalid(format!(
-                "the topic {} is ordered, or has delayed messages or retries: {}",
-                self.name,
-                error.message()
-            ))),
-            Err(error) => Err(error),
-            Ok(()) => {
-                lock(&self.levels).insert(partition.clone(), level);
-                Ok(())
-            }
-        }
     }
 
     /// Completes the import by creating the topic, provided that all its parts were received. If the topic isn't

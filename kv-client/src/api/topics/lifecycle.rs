@@ -118,18 +118,6 @@ impl Topic {
         }
         self.check_name_is_free().await?;
 
-        // Probe the feature level first. A shard whose level is too low would accept the transaction, but then fail to
-        // use the topic or ignore its options, whereas it rejects these commands. Each shard raises its level
-        // independently.
-        let (probed, probe) = if has_extra {
-            (&partitions[..], TopicAction::Tune(extra.tuning))
-        } else {
-            (&partitions[..1], TopicAction::Sweep)
-        };
-        for probed in join_all(probed.iter().map(|partition| self.run(partition, topic_id, probe.clone()))).await {
-            ignore_error(ErrorKind::NotFound, probed).map_err(|error| error.with_outcome(Outcome::NotApplied))?;
-        }
-
         let settings = self.prefix() + SETTINGS;
         let text = format_settings(topic_id, partitions.len());
         let mut transaction = Transaction::new().require_absent(&settings).put(&settings, text);
@@ -230,7 +218,6 @@ impl Topic {
         let tuning = options.tuning()?;
         let layout = self.read_layout(None).await?;
 
-        // A cluster below level 4 rejects this step, so run it first, and only if the tuning actually changes.
         let extras = try_join_all(layout.partitions.iter().map(|partition| self.extra(partition, layout.id))).await?;
         let is_tuned = extras.iter().any(|extra| extra.tuning != tuning);
         if is_tuned {

@@ -36,9 +36,6 @@ pub struct TopicOptions {
     pub groups: Vec<String>,
     /// The retry delay after a message's first [failed](super::Delivery::fail) attempt, which doubles with each later
     /// failure. The default is 10 seconds.
-    ///
-    /// Non-default values for this option, `max_backoff`, `dedup_window` or `is_ordered` require cluster feature
-    /// level 4.
     pub min_backoff: Duration,
     /// The maximum retry delay after a failed attempt. The default is 10 seconds.
     pub max_backoff: Duration,

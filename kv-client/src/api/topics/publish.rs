@@ -117,8 +117,6 @@ impl Publish {
     /// messages count towards the topic's limits immediately, but are only assigned offsets when they become due. Each
     /// can be up to 1 MiB, minus the size of its key and 80 bytes. If a disk is full, messages that are due wait until
     /// there is free space.
-    ///
-    /// Requires cluster feature level 4.
     pub fn delay(self, delay: Duration) -> Self {
         Self { delay: (!delay.is_zero()).then_some(delay), ..self }
     }
@@ -128,8 +126,6 @@ impl Publish {
     /// duplicate, even if its messages differ.
     ///
     /// A duplicate stores nothing and returns the result of the first publish, even if the topic has since become full.
-    ///
-    /// Requires cluster feature level 4.
     pub fn id(self, id: impl AsRef<[u8]>) -> Self {
         Self { id: Some(Bytes::copy_from_slice(id.as_ref())), ..self }
     }
@@ -189,7 +185,6 @@ impl Publish {
         };
         let messages = self.messages.iter().map(stored).collect::<std::result::Result<_, _>>()?;
 
-        // Use `Append` for a plain publish, because it also works below level 4.
         Ok(match (delay, self.id.clone()) {
             (None, None) => TopicAction::Append(messages),
             (delay, id) => TopicAction::Publish(Publishing { messages, delay, id }),

@@ -14,8 +14,7 @@ impl Topic {
     /// or the visibility timeout expires. That message also counts as pending until the group next requests messages.
     ///
     /// # Errors
-    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if the cluster is below feature level 4. If the
-    /// outcome is unknown, retry the call.
+    /// Fails with `NotFound` if the topic doesn't exist. If the outcome is unknown, retry the call.
     pub async fn purge(&self) -> Result<u64> {
         let layout = self.read_layout(None).await?;
         let mut purges = Vec::new();

@@ -8,14 +8,13 @@ use std::future::ready;
 
 use futures_util::TryStreamExt;
 use kv_core::{
-    level::Level,
     topic::{KeyKind, Partition, Retry, Slot, Timer, TopicAction},
     types::{Entry, Value},
 };
 
-use super::{BATCH_MAX, Topic, lifecycle::ignore_error, name_of};
+use super::{BATCH_MAX, Topic};
 use crate::model::{
-    error::{ErrorKind, Result},
+    error::Result,
     types::{Consistency, KeyEntry},
 };
 
@@ -27,7 +26,7 @@ impl Topic {
         for partition in &layout.partitions {
             let extra = self.extra(partition, layout.id).await?;
             let owned = extra.groups.iter().map(|group| group.retries).fold(0, u64::saturating_add);
-            if extra.retries <= owned || !self.lists_retries(partition).await? {
+            if extra.retries <= owned {
                 continue;
             }
 
@@ -42,9 +41,6 @@ impl Topic {
     }
 
     /// Cancels the scheduled retries in a partition that match `is_chosen`, and returns how many were cancelled.
-    ///
-    /// Only call this if [`Self::lists_retries`] returns `true`. At a lower cluster feature level, cancelling a retry
-    /// can delete a message that other consumer groups still need.
     pub(super) async fn cancel_retries(
         &self,
         partition: &Partition,
@@ -66,29 +62,6 @@ impl Topic {
             }
         }
         Ok(cancelled)
-    }
-
-    /// Returns whether scheduled retries can safely be cancelled in this partition, which requires its shard to be at
-    /// cluster feature level 5 or above. From that level on, the partition keeps listing a message as stored while it
-    /// waits for a retry.
-    pub(super) async fn lists_retries(&self, partition: &Partition) -> Result<bool> {
-        // Check the cluster's level first. During an upgrade, the probe would block until its deadline, waiting for the
-        // level to rise.
-        if self.client().backend.level().await? < Level::LISTED_RETRIES {
-            return Ok(false);
-        }
-        Ok(ignore_error(ErrorKind::Invalid, self.check_level(partition, Level::LISTED_RETRIES).await)?.is_some())
-    }
-
-    /// Checks that the partition's shard supports the cluster feature level `level`, which must be 4 or 5. Fails with
-    /// `Invalid` if it doesn't.
-    ///
-    /// The check sends a probe command that requires this level. The probe is addressed to a random topic id, so it
-    /// changes nothing.
-    pub(super) async fn check_level(&self, partition: &Partition, level: Level) -> Result<()> {
-        let action =
-            if level < Level::LISTED_RETRIES { TopicAction::Purge(0) } else { TopicAction::Skip(name_of("probe")?, 0) };
-        ignore_error(ErrorKind::NotFound, self.run(partition, fastrand::u64(1..), action).await).map(drop)
     }
 }
 

@@ -8,8 +8,6 @@ use std::{
     time::Instant,
 };
 
-use kv_core::level::Level;
-use kv_server::testing::TestCluster;
 use nix::sys::signal::Signal;
 
 use crate::cli_data::{Cluster, Running, json, until, words};
@@ -129,18 +127,6 @@ fn an_export_has_all_or_none_of_a_transaction() {
 
     let lines: Vec<_> = text.lines().collect();
     assert_eq!([&json(lines[0])["value"], &json(lines[9])["value"]], ["0", "0"]);
-}
-
-#[test]
-fn a_cluster_without_snapshots_is_exported_only_on_request() {
-    let cluster = Cluster::of(TestCluster::start_with(1, None, |config| config.settings.level = Level::TOPIC_TIMERS));
-    until(|| cluster.kv("upgrade hold").code == 0);
-    cluster.ok("put a 1");
-
-    let refused = cluster.kv("export");
-    refused.fails(2, "--no-snapshot");
-    cluster.run(&words("import -"), &refused.bytes).fails(2, "incomplete; export again");
-    assert_eq!(cluster.ok("export --no-snapshot"), "{\"key\":\"a\",\"value\":\"1\"}\n");
 }
 
 #[test]

@@ -26,7 +26,6 @@ use kv_client::{
 };
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
-    level::Level,
     topic::{Name, TOPICS},
 };
 use kv_proto::{
@@ -69,11 +68,6 @@ impl Gateway {
     /// it is cached.
     pub(crate) async fn publish(&self, caller: &Caller, publish: Publish) -> kv_client::Result<Published> {
         self.state.layouts.publish(publish, |key| Admission::new(&self.shared.security, caller).may_read(key)).await
-    }
-
-    /// Returns the cluster's feature level according to this node's shard map.
-    pub(crate) fn level(&self) -> Level {
-        self.shared.view.map().map_or(Level::FIRST, |map| map.map().members.level)
     }
 
     async fn reading_client(
@@ -319,10 +313,6 @@ impl Relay for GatewayRelay {
             }
             reader.read(end - time / 4, read).await
         })
-    }
-
-    fn level(&self) -> Level {
-        self.gateway.level()
     }
 
     fn read_ahead_bytes(&self) -> u64 {

@@ -7,7 +7,7 @@ use kv_client::{
     Client, ErrorKind, Outcome, Relay,
     testing::{Failure, MemoryKv},
 };
-use kv_core::{error, level::Level};
+use kv_core::error;
 use kv_proto::v1::{op::Operation, result::Result as Answer};
 use tokio::time::{Instant, sleep};
 
@@ -34,10 +34,6 @@ impl Relay for FullCluster {
             sleep(2 * SECOND).await;
             Err(error::Error::not_applied(error::ErrorKind::DiskFull, "the disk is full"))
         })
-    }
-
-    fn level(&self) -> Level {
-        Level::NEWEST
     }
 }
 

@@ -5,10 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kv_client::{Client, Relay, testing::MemoryKv};
-use kv_core::{
-    error::{Error, ErrorKind},
-    level::Level,
-};
+use kv_core::error::{Error, ErrorKind};
 use kv_proto::v1::{self, op::Operation, result::Result as Answer};
 use tokio::time::{Instant, sleep};
 
@@ -47,10 +44,6 @@ impl Relay for SlowCluster {
                 }
             }
         })
-    }
-
-    fn level(&self) -> Level {
-        Level::NEWEST
     }
 }
 

@@ -4,7 +4,7 @@
 //! Each transaction writes its own number to several new keys. The restored cluster must contain each transaction
 //! either completely or not at all, and must contain every transaction that was acknowledged before the backup started.
 //!
-//! From level 6, all transactions also read one key, so that several of them hold a lock on it during the backup. That
+//! All transactions also read one key, so that several of them hold a lock on it during the backup. That
 //! key must be restored unchanged and unlocked.
 
 use std::{
@@ -19,7 +19,6 @@ use kv_client::{
     Client, Transaction,
     backup::{self, Backup, BackupOptions, Store},
 };
-use kv_core::level::Level;
 use tokio::time::sleep;
 
 /// Number of tasks that run transactions during the backup.
@@ -49,9 +48,7 @@ impl Drill {
     pub async fn back_up(client: &Client, store: &Store, prefix: &str) -> backup::Result<Self> {
         let shared = shared_key(prefix);
         client.put(&shared, SHARED_VALUE).await?;
-        // At lower levels, readers of one key abort each other, so few transactions would overlap with the backup.
-        let shares_locks = client.level().await? >= Level::SHARED_LOCKS;
-        let read = if shares_locks { Transaction::new().get(&shared) } else { Transaction::new() };
+        let read = Transaction::new().get(&shared);
 
         let next = Cell::new(0);
         let acknowledged = RefCell::new(BTreeSet::new());

@@ -8,7 +8,7 @@ use futures_util::{
     future::{BoxFuture, join_all},
     stream::{self, FuturesUnordered},
 };
-use kv_core::{command::transaction::TRANSACTION_KEYS_MAX, level::Level};
+use kv_core::command::transaction::TRANSACTION_KEYS_MAX;
 use tokio::time::Instant;
 
 use super::OnProgress;
@@ -79,7 +79,7 @@ impl<'a> DeletePrefix<'a> {
         let backend = &client.with_record_access().backend;
 
         // An in-memory store gets single deletes, so that an injected failure of deletes also applies to this call.
-        let uses_transactions = backend.level().await? >= Level::MEMBERS && backend.found().is_some();
+        let uses_transactions = backend.found().is_some();
 
         // Scanning by partition puts the keys of a batch in one shard, so its transaction needs no locks. Override the
         // client's default consistency, because a stale scan could miss keys written before this call.

@@ -6,7 +6,7 @@
 use std::{any::Any, ops::Deref, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
-use kv_core::{level::Level, types::Ttl};
+use kv_core::types::Ttl;
 use tokio::{
     sync::watch,
     task::{JoinError, JoinSet},
@@ -105,7 +105,9 @@ pub(super) async fn run(delivery: Arc<Delivery>, context: Arc<JobContext>) -> Re
         HandlerOutcome::Stopped => (Disposition::of(Verdict::Release)?, JobOutcome::Released),
         HandlerOutcome::Failed(nack) => {
             (context.report)(Trouble::Failed(delivery, &nack.reason));
-            (delivery.group.disposition_for(&supported_nack(nack, delivery).await?).await?, JobOutcome::Failed)
+            // A pause that is too long would be rejected, which would terminate the whole worker.
+            let pause = nack.pause.map(|pause| pause.min(Duration::from_millis(Ttl::MILLIS_MAX)));
+            (Disposition::of_nack(&Nack { pause, ..nack })?, JobOutcome::Failed)
         }
         HandlerOutcome::Lost => {
             (context.report)(Trouble::Lost(delivery));
@@ -113,14 +115,6 @@ pub(super) async fn run(delivery: Arc<Delivery>, context: Arc<JobContext>) -> Re
         }
     };
     settle(delivery, &disposition, end, &context).await
-}
-
-/// Adjusts a negative acknowledgement (`Nack`) to the closest equivalent that the cluster supports. Otherwise the
-/// cluster could reject it, which would terminate the whole worker.
-async fn supported_nack(nack: Nack, delivery: &Delivery) -> Result<Nack> {
-    let level = delivery.group.topic.client().backend.level().await?;
-    let pause = nack.pause.map(|pause| pause.min(Duration::from_millis(Ttl::MILLIS_MAX)));
-    Ok(Nack { pause, is_final: nack.is_final && level >= Level::TOPIC_TIMERS, ..nack })
 }
 
 fn has_fired(signal: &Signal) -> bool {

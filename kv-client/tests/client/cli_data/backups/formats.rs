@@ -2,47 +2,15 @@
 
 use std::fs;
 
-use kv_core::level::Level;
-use kv_server::testing::TestCluster;
 use ring::digest::{SHA256, digest};
 
 use super::{
-    Cluster, backed_up, files,
-    interrupted::{assert_exits_with, spawn_until_stalled},
-    json,
+    Cluster, backed_up, files, json,
     s3::{S3, URL},
-    until,
 };
 
 /// Byte offset of the format version in a checkpoint file's header.
 const FILE_FORMAT_AT: usize = 6;
-
-/// Starts a single-node cluster with 100 keys. The node runs the current build, but the cluster is kept at feature
-/// level 3 by `kv upgrade hold`.
-fn held_at_level_3(s3: &S3) -> Cluster {
-    let mut cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| {
-        config.shards = 3;
-        config.settings.level = Level(3);
-        config.settings.raise_ticks = 1;
-    })));
-    until(|| cluster.kv("upgrade hold").code == 0);
-    cluster.fill(100, 1000);
-
-    cluster.nodes.kill(1).unwrap();
-    let upgraded = cluster.nodes.configure(1, |config| {
-        config.settings.level = Level::NEWEST;
-        config.hold_level = true;
-    });
-    upgraded.unwrap();
-    cluster.nodes.restart(1).unwrap();
-    until(|| has_level(&cluster, Level(3)));
-    cluster
-}
-
-fn has_level(cluster: &Cluster, level: Level) -> bool {
-    let listed = cluster.kv("node list -o json");
-    listed.code == 0 && json(&listed.out)["level"] == level.0
-}
 
 fn newest_manifest(s3: &S3) -> serde_json::Value {
     let name = s3.names("backups/").pop().unwrap();
@@ -81,52 +49,11 @@ fn relabel(url: &str, format: u32) {
 }
 
 #[test]
-fn a_cluster_held_at_level_3_gets_files_of_format_1_also_if_the_level_rises_behind_the_cut() {
-    let s3 = S3::start();
-    let cluster = held_at_level_3(&s3);
-    cluster.ok(&format!("backup {URL}"));
-    assert_eq!(formats(&s3), (3, 1));
-
-    let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT files/", 0);
-    cluster.ok("upgrade finish");
-    until(|| has_level(&cluster, Level::NEWEST));
-    s3.heal();
-    assert_exits_with(backup, 0, "");
-    assert_eq!(formats(&s3), (3, 1));
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_backup_has_files_of_format_2_if_the_level_rises_before_the_cut() {
-    let s3 = S3::start();
-    let cluster = held_at_level_3(&s3);
-    cluster.ok(&format!("backup {URL}"));
-
-    // This backup has already fetched the shard map and is blocked on acquiring the store's lock.
-    let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT running/", 0);
-    cluster.ok("upgrade finish");
-    until(|| has_level(&cluster, Level::NEWEST));
-    s3.heal();
-    assert_exits_with(backup, 0, "");
-    assert_eq!(formats(&s3), (3, 2));
-
-    // With no writes in between, this backup reuses every file it can.
-    cluster.ok(&format!("backup {URL}"));
-    assert_eq!(formats(&s3), (3, 2));
-    assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 3);
-}
-
-#[test]
 #[ignore = "slow"]
 fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
 
-    // Each shard's level is raised shortly after the cluster's, which is only visible in the format of its files.
-    until(|| {
-        cluster.ok(&format!("backup {URL} --keep 1"));
-        formats_of_shards(&s3).iter().all(|format| *format == 2)
-    });
     cluster.fill_with(200, || format!("{:010}", fastrand::u32(..)).repeat(100));
 
     let taken = json(&cluster.ok(&format!("backup {URL} --keep 1 -o json")));

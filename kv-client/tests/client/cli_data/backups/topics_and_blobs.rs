@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeSet, fs, io::Write};
 
-use kv_core::{level::Level, ring};
-use kv_server::testing::TestCluster;
+use kv_core::ring;
 
 use super::{Cluster, files, flip_a_bit, until};
 use crate::cli_data::{CommandOutput, words};
@@ -249,23 +248,6 @@ fn delayed_messages_and_ids_come_back_by_a_restore_and_by_an_import() {
         assert!(cluster.ok("topic show jobs").starts_with("queue jobs  0 messages  1 delayed\n"));
         assert_eq!(cluster.ok("topic purge jobs --yes"), "1\n");
     }
-}
-
-#[test]
-fn a_cluster_below_level_4_refuses_the_timers_that_it_would_lose() {
-    let cluster = with_a_timer();
-    let url = cluster.path("store");
-    cluster.back_up(&url);
-
-    let older = Cluster::of(TestCluster::start_with(1, None, |config| config.settings.level = Level::TOPICS));
-    until(|| older.kv("upgrade hold").code == 0);
-    let imported = older.import(cluster.ok("export").lines());
-    assert!(imported.code != 0, "{imported:?}");
-    assert!(imported.err.contains("needs level 4"), "{imported:?}");
-    assert_eq!(older.ok("topic list"), "");
-
-    older.ok("del --prefix topics/ --yes");
-    older.kv(&format!("restore {url}")).fails(2, "needs level 4");
 }
 
 #[test]

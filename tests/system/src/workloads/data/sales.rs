@@ -7,15 +7,11 @@
 //! - the stock never grows, so no sale starts after "sold out" and succeeds;
 //! - a sale never finds less than the other sales could have left;
 //! - stock plus orders is constant, and only the sales that may have been applied have an order.
-//!
-//! A cluster below level 6 rejects every sale, which must then have no effect. The request is invalid while a
-//! node is too old or the level is held. Otherwise the client retries it until the level rises.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
 use kv_client::{Client, ErrorKind, Outcome, Transaction};
-use kv_core::level::Level;
 
 use super::{Finding, Task, number, text, transfers};
 
@@ -33,8 +29,6 @@ const PAUSES_PER_PRODUCT: usize = 10;
 #[derive(Debug)]
 struct Record {
     products: Vec<Product>,
-    /// Whether the cluster supported bounded increments at the end of the run.
-    is_supported: bool,
     /// The final value of each key, with `None` for a value that isn't a number, or the error from the final scan.
     end: Result<BTreeMap<String, Option<i64>>, String>,
 }
@@ -64,7 +58,7 @@ enum Response {
     /// The bound rejected the sale. `found` is the reported stock, or `None` if the error didn't name the stock and its
     /// value.
     SoldOut { found: Option<i64> },
-    /// A node rejected the request as invalid or unsupported, because a node is too old or the level is held.
+    /// A node rejected the request as invalid or unsupported, which is a violation.
     Unsupported,
     /// The call failed without an effect.
     NotApplied,
@@ -111,10 +105,9 @@ pub(super) async fn run(mut task: Task) -> Finding {
         }
     }
 
-    let is_supported = !task.client().level().await.is_ok_and(|level| level < Level::BOUNDED_INCREMENTS);
     let end = task.scan().await;
     let end = end.map(|entries| entries.iter().map(|entry| (text(&entry.key), number(&entry.value))).collect());
-    task.complete(judge(&Record { products, is_supported, end }))
+    task.complete(judge(&Record { products, end }))
 }
 
 /// Sells from `stock` until it is sold out, or until a call fails while the workload is stopping. The names of the
@@ -187,24 +180,15 @@ fn judge(record: &Record) -> Finding {
     let sold = sales().filter(|sale| sale.is_sold()).count();
     let sold_out = sales().filter(|sale| matches!(sale.response, Response::SoldOut { .. })).count();
     let unknown = sales().filter(|sale| sale.response == Response::Unknown).count();
-    let unsupported: Vec<_> = sales().filter(|sale| sale.response == Response::Unsupported).collect();
 
-    let mut summary = format!("{sold} sales, {sold_out} rejected as sold out, {unknown} unknown");
-    if !unsupported.is_empty() {
-        summary.push_str(&format!(", {} rejected as unsupported", unsupported.len()));
-    }
+    let summary = format!("{sold} sales, {sold_out} rejected as sold out, {unknown} unknown");
     let mut finding = Finding::new("sales", summary);
-    if record.is_supported {
-        finding.require_nonzero(sold, "no sale was acknowledged");
-        finding.require_nonzero(sold_out, "no stock was sold out");
-    }
+    finding.require_nonzero(sold, "no sale was acknowledged");
+    finding.require_nonzero(sold_out, "no stock was sold out");
     finding.unread = record.end.as_ref().err().cloned();
 
-    // A sale can only succeed once every node supports bounds, and no older node can return after that.
-    if let Some(first) = sales().filter(|sale| sale.is_sold()).map(|sale| sale.ended).min()
-        && let Some(Sale { began, .. }) = unsupported.iter().find(|sale| sale.began > first)
-    {
-        finding.record_violation(format!("a sale at {began:.3?} was rejected as invalid, after one had succeeded"));
+    if let Some(Sale { began, .. }) = sales().find(|sale| sale.response == Response::Unsupported) {
+        finding.record_violation(format!("a sale at {began:.3?} was rejected as invalid"));
     }
 
     for product in &record.products {
@@ -312,7 +296,7 @@ mod tests {
             response,
         };
         let sales = (0..).zip(sales).map(sale).collect();
-        Record { products: vec![Product { stock: "stock".to_owned(), sales }], is_supported: true, end }
+        Record { products: vec![Product { stock: "stock".to_owned(), sales }], end }
     }
 
     /// A sale that leaves one item.
@@ -344,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_rejected_sale_must_leave_no_order() {
-        for response in [TOO_MANY.1, Unsupported, NotApplied] {
+        for response in [TOO_MANY.1, NotApplied] {
             judge(&record(&[MOST, TOO_MANY, (2, response)], 1, &[0, 2])).assert_refuses("2 holds Some(2) after a sale");
         }
     }
@@ -380,11 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_cluster_below_the_level_may_reject_sales_as_invalid() {
-        let rejected = || record(&[(1, Unsupported)], STOCK, &[]);
-        assert_eq!(judge(&Record { is_supported: false, ..rejected() }).verdict(), Verdict::Ok);
-        assert_eq!(judge(&rejected()).verdict(), Verdict::Undecided);
-        assert_eq!(judge(&record(&[(1, Unsupported), MOST, TOO_MANY], 1, &[])).verdict(), Verdict::Ok);
-        judge(&record(&[MOST, (1, Unsupported)], 1, &[0])).assert_refuses("rejected as invalid, after one");
+    fn no_sale_may_be_rejected_as_invalid() {
+        judge(&record(&[(1, Unsupported), MOST, TOO_MANY], 1, &[1])).assert_refuses("rejected as invalid");
     }
 }

@@ -90,6 +90,10 @@ pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
 }
 
 fn upgrade_note(layout: &Layout) -> Option<String> {
+    if layout.level < Level::SHARED_LOCKS.0 {
+        let advice = if layout.is_level_held { "run `kv upgrade finish`" } else { "start all nodes on this version" };
+        return Some(format!("this version serves no clients at level {}; {advice}", layout.level));
+    }
     if layout.is_level_held {
         return Some(format!(
             "the level is held at {}, so that nodes can be rolled back; `kv upgrade finish` releases the hold",
@@ -101,19 +105,12 @@ fn upgrade_note(layout: &Layout) -> Option<String> {
     }
 
     let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
-    if layout.level >= Level::MEMBERS.0 {
-        let silent = nodes_with_verb(silent, "does not", "do not").map_or_default(|silent| format!(" ({silent})"));
-        return Some(format!(
-            "the cluster works at level {}; it rises to {} a minute after all nodes are upgraded and answer{silent}",
-            layout.level,
-            Level::NEWEST
-        ));
-    }
-
-    Some(match nodes_with_verb(silent, "answers or is removed", "answer or are removed") {
-        None => "members can change once the nodes have agreed on their version, within about a minute".to_owned(),
-        Some(silent) => format!("members can't change until {silent}"),
-    })
+    let silent = nodes_with_verb(silent, "does not", "do not").map_or_default(|silent| format!(" ({silent})"));
+    Some(format!(
+        "the cluster works at level {}; it rises to {} a minute after all nodes are upgraded and answer{silent}",
+        layout.level,
+        Level::NEWEST
+    ))
 }
 
 fn single_replica_note(layout: &Layout) -> Option<String> {
@@ -129,11 +126,7 @@ fn single_replica_note(layout: &Layout) -> Option<String> {
 fn crowded_zone_note(layout: &Layout) -> Option<String> {
     let crowded = layout.crowded_shards();
     let shards = shards_have(layout, |shard| crowded.binary_search(&shard.shard).is_ok())?;
-    let advice = if layout.level < Level::ZONE_PLACEMENT.0 {
-        "Once all nodes are upgraded, the cluster spreads them as far as its zones allow."
-    } else {
-        "The cluster spreads them as far as its zones allow. Three replicas need three zones, and five need five nodes with at most two in a zone."
-    };
+    let advice = "The cluster spreads them as far as its zones allow. Three replicas need three zones, and five need five nodes with at most two in a zone.";
     Some(format!("{shards} half of the replicas or more in one zone, and can't survive its loss\n    {advice}"))
 }
 
