@@ -70,8 +70,8 @@ class Cluster:
             self.start(node)
 
         for _ in self.waiting(Rule.ADVICE, "the new cluster does not serve"):
-            if self.is_ready() and (status := self.status()):
-                # As the manual demands. Otherwise nodes that have lost everything found another cluster.
+            if self.kv("init").returncode == 0 and self.is_ready() and (status := self.status()):
+                # With the pin, a node that has lost everything exits with advice instead of waiting for `kv init`.
                 self.id_flags = ["--cluster-id", status["cluster"]]
                 return
 

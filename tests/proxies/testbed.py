@@ -69,6 +69,7 @@ class Testbed:
         self._run("kv-server", f"certificates certs {hosts}")
         for node in ADDRESSES:
             self.start_node(node)
+        self.kv("init")
         self.kv("status --wait 60s")
 
         self.kv("auth enable")

@@ -42,6 +42,8 @@ SCRAPE_PAUSE_SECS = 0.1
 TRANSFERS_MAX = 13
 # The exit codes with which `kv doctor` reports findings.
 FINDINGS = (10, 11)
+# The exit codes of `kv` for an unavailable cluster and a timeout.
+UNREACHABLE = (5, 6)
 
 
 class Failure(Exception):
@@ -268,14 +270,31 @@ class Cluster:
         if self.is_secure and not (self.directory / "ca.pem").exists():
             output(self.server, "certificates", self.directory, "--host", "127.0.0.1")
 
+        is_new = not (self.directory / "1/identity").exists()
         for number, zone in enumerate(self.zones, 1):
             self.add(f"--node {number} {self.address_flags(number)} {flags}", zone)
+        if is_new:
+            self.init()
 
         if not self.is_secure:
             for node in self.nodes:
                 self.until(node.is_proven)
         self.until_placed()
         self.until(lambda: self.kv("node list")["level"] >= 2)
+
+    def init(self) -> None:
+        """Creates the cluster. Benchmarks also run 0.1.8, whose nodes do that automatically."""
+        if not re.search(r"^ +init ", output(self.client, "--help"), re.MULTILINE):
+            return
+
+        def is_created() -> bool:
+            command = self.command("init")
+            ran = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT)
+            if ran.returncode not in (0, *UNREACHABLE):
+                raise Failure(f"kv init: {ran.stderr.strip()}")
+            return ran.returncode == 0
+
+        self.until(is_created)
 
     def address_flags(self, number: int) -> str:
         """Tells a founder where the founders are."""

@@ -67,6 +67,8 @@ class Run:
         # How the process under the injector ended.
         self.exit_status: int | None = None
         self.exit_message = ""
+        # True from the start of `init` until it succeeds.
+        self.is_init_pending = False
 
     def is_hit(self) -> bool:
         """Checks whether the fault has begun."""
@@ -139,6 +141,11 @@ class Run:
     def readiness(self) -> str:
         running = [server for server in self.servers if server.is_running()]
         return "; ".join(f"{server}: {server.call('GET', '/ready')[1].decode().strip()}" for server in running)
+
+    def init(self, server: Server) -> None:
+        self.is_init_pending = True
+        self.wait("the cluster is created", lambda: self.kv(server, "--timeout", "3s", "init", "--wait", "3s"))
+        self.is_init_pending = False
 
     def wait_until_ready(self, server: Server) -> None:
         self.wait("the node is ready", server.is_ready)
@@ -225,6 +232,8 @@ class Run:
         for server in servers:
             if server.process is None:
                 self.start(server, Checkpoints.RARE)
+        if self.is_init_pending:
+            self.init(servers[0])
         for server in servers:
             self.wait_until_ready(server)
 

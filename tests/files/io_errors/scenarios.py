@@ -41,9 +41,7 @@ SCENARIOS = {
         ),
         Scenario("restart", CHECKPOINTED, serving.restart, expected_calls=("* rename checkpoints/*",)),
         Scenario("recycling", LONG_WAL, serving.recycling, calls="log-*", expected_calls=("* rename log/#.log *",)),
-        Scenario(
-            "first-start", EMPTY, serving.start_and_write, faults=MAIN_FAULTS, expected_calls=("* rename identity*",)
-        ),
+        Scenario("first-start", EMPTY, serving.first_start, faults=MAIN_FAULTS, expected_calls=("* rename identity*",)),
         Scenario("split", CHECKPOINTED, serving.split),
         Scenario(
             "hard-linked-copy",

@@ -42,6 +42,13 @@ def write_and_read(run: Run, server: Server) -> None:
     run.read_oldest_key(server)
 
 
+def first_start(run: Run) -> None:
+    [server] = run.servers
+    with serving(run, server, Checkpoints.FREQUENT):
+        run.init(server)
+        write_and_read(run, server)
+
+
 def start_and_write(run: Run) -> None:
     [server] = run.servers
     with serving(run, server, Checkpoints.FREQUENT):

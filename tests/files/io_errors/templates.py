@@ -45,6 +45,7 @@ def start_new_cluster(run: Run, checkpoints: Checkpoints) -> None:
     for server in run.servers:
         server.disk.mkdir()
         run.start(server, checkpoints)
+    run.init(run.servers[0])
     for server in run.servers:
         run.wait_until_ready(server)
     for _ in range(8):

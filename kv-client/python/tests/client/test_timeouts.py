@@ -32,6 +32,8 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
             server = stack.enter_context(subprocess.Popen([_find_server(), "serve", *flags], stdout=subprocess.DEVNULL))
             stack.callback(server.kill)
             servers[client] = server
+        kv = Path(_find_server()).with_name("kv")
+        subprocess.run([kv, "init", f"--endpoints={clients[0]}", f"--wait={PATIENCE}s"], check=True)
         yield servers
 
 

@@ -64,9 +64,6 @@ class DataSet(Cluster):
         """Ends the nodes afterwards, and puts back the data of this moment. So a join or a split costs no new fill."""
         saved = self.directory.with_suffix(".saved")
         shutil.rmtree(saved, ignore_errors=True)
-        if len(self.peers) == 1:
-            # A single node admits others only if it runs with the cluster's id.
-            self.restart(f"--cluster-id {self.kv('status')['cluster']}")
         self.settle()
         for node in self.nodes:
             node.process.send_signal(signal.SIGSTOP)
