@@ -4,6 +4,7 @@ mod backoff;
 pub mod json_bytes;
 #[cfg(unix)]
 pub mod mounts;
+pub mod poison;
 pub mod text;
 
 pub use backoff::backoff;

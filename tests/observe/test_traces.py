@@ -91,3 +91,13 @@ def test_a_node_serves_and_stops_without_its_collector() -> None:
     with Cluster("a", f"--http-data --traces http://{free_address()}") as cluster:
         put(cluster, 1, parent(1))
         stop(cluster)
+
+
+def test_spans_can_be_compressed(collector: Collector) -> None:
+    flags, spans = collector
+    cluster = Cluster("a", flags)
+    cluster.environment = cluster.environment | {"OTEL_EXPORTER_OTLP_COMPRESSION": "gzip"}
+    with cluster:
+        put(cluster, 1, parent(1))
+        stop(cluster)
+    assert chain(spans, 1) == [("put", 1), ("commit", 1)]

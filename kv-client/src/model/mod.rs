@@ -7,9 +7,10 @@ pub(crate) mod key_path;
 pub(crate) mod keys;
 pub(crate) mod operation;
 pub(crate) mod partition;
-pub(crate) mod poison;
 pub(crate) mod snapshot;
 pub(crate) mod step;
 pub(crate) mod types;
 pub(crate) mod value;
 pub(crate) mod watch_token;
+
+pub(crate) use kv_common::poison;

@@ -8,11 +8,10 @@ pub mod pasted;
 mod size;
 
 use std::{
-    io::{self, BufRead, BufReader, Read},
+    collections::VecDeque,
+    io::{self, BufRead, Cursor, Read},
     path::Path,
 };
-
-use encoding_rs_io::DecodeReaderBytesBuilder;
 
 pub use self::{
     date::{CLOCK_SKEW_MAX, is_in_future, past_time},
@@ -21,7 +20,7 @@ pub use self::{
     size::{NotSize, exact_size, size, size_as},
 };
 
-/// Size of the buffers for transcoding. It bounds how much UTF-16 one read returns.
+/// Maximum number of bytes of UTF-16 that are transcoded in one step.
 const BUFFER_BYTES: usize = 32 * 1024;
 
 /// The error for an input that contains a NUL byte.
@@ -68,36 +67,57 @@ pub fn arguments_have_controls() -> bool {
 /// Returns a reader that removes the byte-order mark from `input`, and transcodes it to UTF-8 if the mark says that it is
 /// UTF-16, which PowerShell's `>` writes. Any other input passes through unchanged, and is not validated.
 ///
-/// The first read waits for three bytes, which is the length of the longest mark. A read fails if UTF-16 is damaged.
+/// Waits for the first three bytes, which is the length of the longest mark. A later read fails where UTF-16 is corrupt.
 ///
 /// # Errors
 /// Fails if the input can't be read.
-pub fn reader(mut input: impl BufRead) -> io::Result<impl Read> {
-    let is_utf16 = matches!(input.fill_buf()?, [0xff | 0xfe] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+pub fn reader(input: impl BufRead) -> io::Result<impl Read> {
     // `chain` stops reading at the first EOF. Otherwise a terminal would wait for a second Ctrl-D.
-    let input = input.chain(io::empty());
-    let mut builder = DecodeReaderBytesBuilder::new();
-    let decoder = builder.utf8_passthru(true).strip_bom(true).build_with_buffer(input, vec![0; BUFFER_BYTES])?;
-    Ok(Strict { decoded: BufReader::with_capacity(BUFFER_BYTES, decoder), is_utf16 })
+    let mut input = input.chain(io::empty());
+    let mut start = Vec::new();
+    input.by_ref().take(3).read_to_end(&mut start)?;
+    let (mark_bytes, code_unit): (_, Option<CodeUnit>) = match start[..] {
+        [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
+        [0xfe, 0xff, ..] => (2, Some(u16::from_be_bytes)),
+        [0xef, 0xbb, 0xbf] => (3, None),
+        _ => (0, None),
+    };
+    let input = Cursor::new(start.split_off(mark_bytes)).chain(input);
+    Ok(Transcoder { input, code_unit, undecoded: Vec::new(), decoded: VecDeque::new() })
 }
 
-/// Fails where the decoder has put U+FFFD in place of invalid UTF-16, which would otherwise be stored as data.
-struct Strict<R> {
-    decoded: BufReader<R>,
-    is_utf16: bool,
+/// Reads a UTF-16 code unit in one of the two byte orders.
+type CodeUnit = fn([u8; 2]) -> u16;
+
+/// Transcodes UTF-16 to UTF-8, or passes its input through if `code_unit` is `None`.
+struct Transcoder<R> {
+    input: R,
+    code_unit: Option<CodeUnit>,
+    undecoded: Vec<u8>,
+    decoded: VecDeque<u8>,
 }
 
-impl<R: Read> Read for Strict<R> {
+impl<R: BufRead> Read for Transcoder<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if !self.is_utf16 {
-            return self.decoded.read(buffer);
+        let Some(code_unit) = self.code_unit else { return self.input.read(buffer) };
+        while self.decoded.is_empty() {
+            // No character takes more than four bytes, so more input can't complete one that has that many.
+            let arrived = if self.undecoded.len() < 4 { self.input.fill_buf()? } else { &[] };
+            match arrived.len().min(BUFFER_BYTES) {
+                0 if self.undecoded.is_empty() => break,
+                0 => return Err(io::Error::other("it is UTF-16 with an incomplete character; save the file as UTF-8")),
+                count => {
+                    self.undecoded.extend(&arrived[..count]);
+                    self.input.consume(count);
+                }
+            }
+
+            let units = self.undecoded.as_chunks().0.iter().copied().map(code_unit);
+            let text: String = char::decode_utf16(units).map_while(Result::ok).collect();
+            self.undecoded.drain(..2 * text.encode_utf16().count());
+            self.decoded = text.into_bytes().into();
         }
-        let arrived = self.decoded.fill_buf()?;
-        match arrived.windows(3).take(buffer.len()).position(|bytes| bytes == "\u{fffd}".as_bytes()) {
-            Some(0) => Err(io::Error::other("it is UTF-16 with an incomplete character; save the file as UTF-8")),
-            Some(valid_bytes) => self.decoded.read(&mut buffer[..valid_bytes]),
-            None => self.decoded.read(buffer),
-        }
+        self.decoded.read(buffer)
     }
 }
 
@@ -191,6 +211,16 @@ mod tests {
             }
         }
         assert_eq!(decode(b"a\r\nb\r").as_deref(), Ok("a\nb"));
+    }
+
+    #[test]
+    fn utf16_may_hold_any_character_and_arrive_in_pieces() {
+        let text = "caf\u{fffd} 🏔\n";
+        let bytes = utf16(&format!("\u{feff}{text}"), u16::to_be_bytes);
+        for piece_bytes in 1..bytes.len() {
+            let input = io::BufReader::with_capacity(piece_bytes, &bytes[..]);
+            assert_eq!(io::read_to_string(reader(input).unwrap()).unwrap(), text, "{piece_bytes}");
+        }
     }
 
     #[test]

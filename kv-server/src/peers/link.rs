@@ -26,7 +26,7 @@ pub(super) enum Link {
     Frames(Box<OutboundConnection<Box<dyn socket::Stream>>>),
 }
 
-/// The result of a handshake: the connection and the peer's first message, or an error message.
+/// The result of a handshake: the connection and the peer's first message, or the reason for the failure.
 pub(super) type HandshakeResult = Result<(Link, Option<Content>), LinkError>;
 
 /// Why a connection to a peer broke or could not be opened.

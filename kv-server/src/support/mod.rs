@@ -4,10 +4,11 @@
 pub(crate) mod caught_panic;
 pub(crate) mod clock;
 pub(crate) mod faults;
-pub(crate) mod locks;
 pub(crate) mod log_rate_limit;
 pub(crate) mod open_files;
 pub(crate) mod partitions;
 pub(crate) mod rate_bucket;
 pub(crate) mod slow_steps;
 pub(crate) mod stop;
+
+pub(crate) use kv_common::poison as locks;

@@ -8,19 +8,21 @@
 
 use std::path::{Path, PathBuf};
 
-use procfs::{FromBufRead, ProcessCGroups, process::MountInfo};
+use kv_common::mounts::Mount;
+use procfs::{FromBufRead, ProcessCGroups};
 
 /// Returns the number of bytes of memory that the process may use, or `None` if the system does not report it.
 pub(super) fn usable_bytes() -> Option<u64> {
-    usable(|file| std::fs::read_to_string(file).ok())
+    usable(|file| std::fs::read(file).ok())
 }
 
 /// Computes the memory available to the process in bytes, using `read` to get the contents of `/proc` and cgroup files.
-fn usable(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let text = |file: &str| read(Path::new(file)).unwrap_or_default();
-    let machine = memory_of_machine(&text("/proc/meminfo"));
-    let files = limit_files(&text("/proc/self/cgroup"), &text("/proc/self/mountinfo"));
-    let limits = files.iter().filter_map(|file| limit_of(&read(file)?));
+fn usable(read: impl Fn(&Path) -> Option<Vec<u8>>) -> Option<u64> {
+    let text = |file: &Path| String::from_utf8_lossy(&read(file).unwrap_or_default()).into_owned();
+    let machine = memory_of_machine(&text(Path::new("/proc/meminfo")));
+    let mountinfo = read(Path::new("/proc/self/mountinfo")).unwrap_or_default();
+    let files = limit_files(&text(Path::new("/proc/self/cgroup")), &Mount::parse_all(&mountinfo));
+    let limits = files.iter().filter_map(|file| limit_of(&text(file)));
     limits.chain(machine).min()
 }
 
@@ -34,18 +36,17 @@ fn memory_of_machine(text: &str) -> Option<u64> {
 
 /// Returns the paths of the files that may contain a memory limit, for the process's cgroups and all their visible
 /// ancestors.
-fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
+fn limit_files(groups: &str, mounts: &[Mount<'_>]) -> Vec<PathBuf> {
     let groups = ProcessCGroups::from_buf_read(groups.as_bytes()).map_or_default(|groups| groups.0);
-    let mounts: Vec<_> = mounts.lines().filter_map(|line| MountInfo::from_line(line).ok()).collect();
     let mut files = Vec::new();
     for group in groups {
         let is_unified = group.hierarchy == 0;
         if !is_unified && !group.controllers.iter().any(|controller| controller == "memory") {
             continue;
         }
-        let is_of_group = |mount: &&MountInfo| match mount.fs_type.as_str() {
-            "cgroup2" => is_unified,
-            "cgroup" => !is_unified && mount.super_options.contains_key("memory"),
+        let is_of_group = |mount: &&Mount<'_>| match mount.kind {
+            b"cgroup2" => is_unified,
+            b"cgroup" => !is_unified && mount.options.contains(&&b"memory"[..]),
             _ => false,
         };
         let Some(mount) = mounts.iter().find(is_of_group) else { continue };
@@ -54,7 +55,7 @@ fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
         let names: &[&str] =
             if is_unified { &["memory.max", "memory.high"] } else { &["memory.limit_in_bytes", "memory.stat"] };
         for directory in below.ancestors() {
-            files.extend(names.iter().map(|name| mount.mount_point.join(directory).join(name)));
+            files.extend(names.iter().map(|name| mount.point.join(directory).join(name)));
         }
     }
     files
@@ -81,12 +82,14 @@ mod tests {
                             42 32 0:39 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
 
     /// Returns the usable memory in MiB for the given contents of the `/proc` and cgroup files.
+    /// Every table of mounts also gets a mount point whose name is not UTF-8.
     fn usable_mib(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
+        let odd_mount = b"21 1 0:9 / /mnt/donn\xe9es rw - tmpfs none rw\n";
         let read = |file: &Path| match file.to_str()? {
-            "/proc/meminfo" => Some(MEMORY.to_owned()),
-            "/proc/self/cgroup" => Some(groups.to_owned()),
-            "/proc/self/mountinfo" => Some(mounts.to_owned()),
-            other => files.iter().find(|(name, _)| *name == other).map(|(_, text)| (*text).to_owned()),
+            "/proc/meminfo" => Some(MEMORY.into()),
+            "/proc/self/cgroup" => Some(groups.into()),
+            "/proc/self/mountinfo" => Some([odd_mount, mounts.as_bytes()].concat()),
+            other => files.iter().find(|(name, _)| *name == other).map(|(_, text)| (*text).into()),
         };
         usable(read).map(|bytes| bytes / MIB)
     }
