@@ -97,7 +97,6 @@ fn an_error_names_the_variable_or_the_flag_that_caused_it() {
         (("KV_PEER", "two"), "node can-stop", "'two' for 'KV_PEER'"),
         (("KV_ENDPOINTS", &format!("{url}?colour=red")), "get a", "KV_ENDPOINTS"),
         (("KV_CONTEXT", "one"), "get a", "KV_ENDPOINTS, KV_CONTEXT"),
-        (("KV_ENDPOINT", &url), "get a", "KV_ENDPOINT is not a setting; rename it to KV_ENDPOINTS"),
         (("KV_TIME_OUT", "5s"), "get a", "rename it to KV_TIMEOUT"),
     ] {
         let ran = run(&[("KV_ENDPOINTS", &url), variable], &Vec::from_iter(line.split(' ')), b"");
@@ -114,4 +113,30 @@ fn the_variables_of_scripts_nodes_and_kubernetes_are_tolerated() {
     let others = ["KV_ENDPOINT", "KV_TIMEOUT2", "KV_PORT", "KV_SERVICE_HOST", "KV_CLUSTERID", "KV_LOCK_TOKEN"];
     let get = run(&others.map(|name| (name, "1")), &["get", "a", "--endpoints", &url], b"");
     assert_eq!(get.stdout, b"1", "{get:?}");
+}
+
+#[test]
+fn a_similar_or_empty_variable_stops_only_a_command_that_it_could_misdirect() {
+    let cluster = Cluster::start(1);
+    cluster.store.lock().write("a", "1");
+    let url = cluster.url();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    let (home, similar) = (("XDG_CONFIG_HOME", path), ("KV_ENDPOINT", "vault"));
+    run(&[home], &["context", "add", "one", &url], b"");
+
+    for variables in [&[home, similar][..], &[home, similar, ("KV_CONTEXT", "one")]] {
+        let errors = String::from_utf8(run(variables, &["get", "a"], b"").stderr).unwrap();
+        assert!(errors.contains("KV_ENDPOINT is not a setting; rename it to KV_ENDPOINTS"), "{errors}");
+    }
+    assert_eq!(run(&[home, similar, ("KV_ENDPOINTS", &url)], &["get", "a"], b"").stdout, b"1");
+
+    let backups = tempfile::tempdir().unwrap();
+    let list = ["backup", "list", backups.path().to_str().unwrap()];
+    for arguments in [&["get", "a", "--context", "one"][..], &["completion", "bash"], &list] {
+        let plain = run(&[home], arguments, b"");
+        for variable in [similar, ("KV_ENDPOINTS", "")] {
+            assert_eq!(run(&[home, variable], arguments, b""), plain, "{variable:?}");
+        }
+    }
 }

@@ -12,9 +12,14 @@ use kv_common::text::{pasted::bare, shown};
 /// Parses a command line together with the variables of its options. An empty variable counts as unset.
 ///
 /// # Errors
-/// Fails like clap, but names the variable if an invalid value came from one. Also rejects a misspelt variable, and
-/// a [path that no shell has expanded](super::check_paths).
-pub fn parse(command: &Command, arguments: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, Error> {
+/// Fails like clap, but names the variable if an invalid value came from one. Also rejects a
+/// [path that no shell has expanded](super::check_paths), and a misspelt variable that would have had an effect.
+/// `is_ignored` returns whether a command line ignores a variable even though it doesn't have that variable's flag.
+pub fn parse(
+    command: &Command,
+    arguments: impl IntoIterator<Item = OsString>,
+    is_ignored: fn(&ArgMatches, &str) -> bool,
+) -> Result<ArgMatches, Error> {
     let mut parser = without_empty_variables(command.clone());
     let matches = parser.try_get_matches_from_mut(arguments).map_err(|mut error| {
         // An option can only be displayed once its command is built.
@@ -25,8 +30,9 @@ pub fn parse(command: &Command, arguments: impl IntoIterator<Item = OsString>) -
 
     super::check_paths(&matches).map_err(|cause| Error::raw(ErrorKind::ValueValidation, cause + "\n"))?;
 
-    // A flag would override its variable even if that were spelt correctly.
-    let settings = variables(command, &matches, |source| source != Some(ValueSource::CommandLine));
+    // If the flag or the correct variable is given, a similar name probably belongs to another program.
+    let mut settings = variables(command, &matches, |source| source <= Some(ValueSource::DefaultValue));
+    settings.retain(|setting| !is_ignored(&matches, setting));
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         if let Some(meant) = settings.iter().find(|setting| is_misspelt(&name, setting)) {
             let name = shown(name.as_bytes());

@@ -39,7 +39,7 @@ use crate::cli::{Cli, Command};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let matches = match variables::parse(&Cli::command(), std::env::args_os()) {
+    let matches = match variables::parse(&Cli::command(), std::env::args_os(), |_, _| false) {
         Ok(matches) => matches,
         Err(error) if error.use_stderr() && arguments_have_controls() => {
             eprintln!("{}", shown_lines(tokens::without_tokens(error).to_string().trim_end()));

@@ -142,6 +142,24 @@ fn has_parameter(address: &str, name: &str) -> bool {
     query.split('&').any(|part| part.trim().split('=').next() == Some(name))
 }
 
+/// Returns whether a command runs against the cluster that [`resolve`] selects.
+pub(crate) fn needs_cluster(matches: &ArgMatches) -> bool {
+    match matches.subcommand() {
+        Some(("context" | "completion" | "man", _)) => false,
+        Some(("backup", backup)) => backup.subcommand().is_none(),
+        _ => true,
+    }
+}
+
+/// Returns whether a command ignores `variable`, so that a misspelling of it is harmless.
+pub(crate) fn ignores_variable(matches: &ArgMatches, variable: &str) -> bool {
+    let has_option = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    match variable {
+        "KV_ENDPOINTS" | "KV_CONTEXT" => !needs_cluster(matches) || has_option("endpoints") || has_option("context"),
+        _ => matches!(matches.subcommand_name(), Some("completion" | "man")),
+    }
+}
+
 /// Determines which cluster and token a command uses. Command-line options take precedence over environment variables,
 /// which take precedence over the current context. Afterwards, `common.endpoints` contains no token and is safe to
 /// display.
