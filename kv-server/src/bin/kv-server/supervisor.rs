@@ -1,6 +1,15 @@
 //! Reports the process state to systemd. Does nothing unless `NOTIFY_SOCKET` is set.
 
-use std::{convert::Infallible, future::pending};
+#[cfg(target_os = "linux")]
+use std::os::linux::net::SocketAddrExt;
+use std::{
+    convert::Infallible,
+    env,
+    ffi::OsStr,
+    future::pending,
+    io,
+    os::unix::net::{SocketAddr, UnixDatagram},
+};
 
 use futures_util::future::join_all;
 use kv_server::Server;
@@ -28,7 +37,40 @@ pub(crate) fn report_stopping() {
 }
 
 fn notify(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
+    let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return };
+    if let Err(error) = send(&socket, &state) {
         tracing::warn!(%error, "systemd can't be notified; check NOTIFY_SOCKET");
+    }
+}
+
+/// Sends `state` to the supervisor's socket. Unlike `sd_notify::notify`, this follows `sd_notify(3)` in taking a name
+/// that starts with `@` for an abstract socket.
+fn send(socket: &OsStr, state: &NotifyState<'_>) -> io::Result<()> {
+    let address = match socket.as_encoded_bytes() {
+        #[cfg(target_os = "linux")]
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(format!("{state}\n").as_bytes(), &address).map(drop)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_socket_may_be_a_path_or_an_abstract_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("notify").display().to_string();
+        for (address, variable) in [
+            (SocketAddr::from_pathname(&path), path.clone()),
+            (SocketAddr::from_abstract_name(&path), format!("@{path}")),
+        ] {
+            let supervisor = UnixDatagram::bind_addr(&address.unwrap()).unwrap();
+            send(variable.as_ref(), &NotifyState::Ready).unwrap();
+            let mut message = [0; 16];
+            let length = supervisor.recv(&mut message).unwrap();
+            assert_eq!(&message[..length], b"READY=1\n");
+        }
     }
 }
