@@ -256,6 +256,14 @@ fn check_credentials(shared: &Shared, credentials: &Credentials, attempt: Attemp
         _ if attempt.is_open_to_all() => Ok(()),
         (Credentials::Invalid(reason), _) => Err(unauthenticated(reason)),
         (Credentials::Anonymous, _) if is_for_clients && !needs_certificate => Ok(()),
+        (Credentials::Anonymous, _) if is_for_clients => {
+            let accepts_tokens = matches!(tls.client_certificates, ClientCertificates::OrToken);
+            Err(unauthenticated(&format!(
+                "this port needs a certificate, and the caller presented none; use one from `kv-server certificates DIR \
+                 --user NAME`, which a browser imports after `openssl pkcs12 -export`{}",
+                if accepts_tokens { ", or run `kv auth enable` and use a token" } else { "" }
+            )))
+        }
         (Credentials::Anonymous, _) => {
             Err(unauthenticated("this port needs a certificate, and the caller presented none"))
         }

@@ -24,7 +24,7 @@ use kv_core::{
 
 use super::{
     caller::Caller,
-    refusals::{missing_permission_reason, unknown_user_reason},
+    refusals::{missing_permission_reason, permitted_prefixes, unknown_user_reason},
 };
 use crate::{
     convert::method_of,
@@ -185,7 +185,7 @@ impl<'a> Admission<'a> {
             None => unknown_user_reason(credential),
         };
         self.security.record_denial(self.caller.port, line(), &reason);
-        Err(Error::denied(reason))
+        Err(Error::denied(reason + &user.map_or_default(|user| permitted_prefixes(&user.rights))))
     }
 
     fn audit_line(&self, user: Option<&Arc<User>>, operation: &Operation) -> Line {

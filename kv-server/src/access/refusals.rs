@@ -1,9 +1,13 @@
 //! Error messages for callers that fail authentication or authorization.
 
-use kv_core::users::{Credential, Need};
+use kv_common::text::shown;
+use kv_core::users::{Credential, Need, Rights};
 use tonic::{Code, Status};
 
 use crate::convert::refused_call;
+
+/// Maximum length of the list of prefixes in a denial. gRPC sends the message in a header, whose size is limited.
+const PREFIX_LIST_BYTES_MAX: usize = 512;
 
 /// Returns a message that explains why `credential` doesn't identify a user.
 pub(super) fn unknown_user_reason(credential: &Credential) -> String {
@@ -37,6 +41,23 @@ pub(super) fn missing_permission_reason(name: &str, need: Need<'_>) -> String {
         Need::Restore => format!("user {name} may not restore a whole backup; that needs --admin and --all-keys"),
         Need::Admin => format!("user {name} may not do this; it needs --admin"),
     }
+}
+
+/// Returns the end of a denial's message, which tells users the key prefixes that they do have. It is not logged.
+pub(super) fn permitted_prefixes(rights: &Rights) -> String {
+    let mut text = String::new();
+    for (verb, prefixes) in [("read and write", &rights.write), ("read", &rights.read)] {
+        let names = prefixes.iter().map(|prefix| match &prefix[..] {
+            [] => "all keys".to_owned(),
+            prefix => format!("\"{}\"", shown(prefix)),
+        });
+        let list = Vec::from_iter(names).join(", ");
+        let (listed, rest) = list.split_at(list.floor_char_boundary(PREFIX_LIST_BYTES_MAX));
+        if !list.is_empty() {
+            text += &format!("; the user may {verb} {listed}{}", if rest.is_empty() { "" } else { "..." });
+        }
+    }
+    text
 }
 
 pub(super) fn unauthenticated(reason: &str) -> Status {

@@ -54,6 +54,8 @@ async fn each_caller_has_exactly_its_permissions() {
     let [.., reader, other, writer] = callers;
     other.with("if-none-match: \"0\"").ask("GET /v1/keys/a%2Fk?wait=10m").await.assert_refused(403, "other may not");
     reader.with("if-none-match: \"0\"").ask("GET /v1/keys/a%2Fk?wait=10ms").await.expect(404);
+    reader.ask("GET /v1/keys").await.assert_refused(403, "; the user may read \"a/\"");
+    writer.ask("PUT /v1/keys/b").await.assert_refused(403, "; the user may read and write \"a/\"");
     writer.ask("GET /metrics").await.expect(403);
     writer.without_tls().ask("PUT /v1/keys/a%2Fk").await.assert_refused(401, "requires TLS");
     writer.with(&format!("origin: https://{}", writer.address)).ask("GET /v1/keys/a%2Fk").await.expect(404);
