@@ -70,7 +70,8 @@ fn unresponsive_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
         "Check the process, machine and network. If a node is permanently lost, add another and run `kv node remove \
          NODE`."
     } else {
-        "It still responds to its peers. Check its load, and the network from this machine."
+        "Its peers heard from it a moment ago, so it may have only just failed. If this persists, check its load, and the \
+         network from this machine."
     };
     Some(Finding::warning("node-silent", format!("No response from {nodes}: {}", shown(reason.as_bytes())), advice))
 }

@@ -51,7 +51,8 @@ impl Capacity {
         let layout = evidence.layout;
         let longest = evidence.vitals().map(|(_, vitals)| vitals).max_by_key(|vitals| vitals.growth_seconds);
         let growth = longest.filter(|vitals| vitals.growth_seconds > 0).map(|vitals| vitals.growth_bytes_per_day);
-        let disks = layout.hosts().into_iter().filter(|node| node.standing.takes_replicas()).filter_map(|node| {
+        let hosts = layout.hosts().into_iter().filter(|node| node.standing.takes_replicas() || node.is_rejoining());
+        let disks = hosts.filter_map(|node| {
             let held = layout
                 .shards
                 .iter()

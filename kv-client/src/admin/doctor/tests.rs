@@ -132,6 +132,11 @@ fn advice_for<'a>(checkup: &'a Checkup, id: &str) -> &'a str {
 fn a_node_that_is_back_is_not_called_dead_and_needs_no_replacement() {
     let checkup = checkup_with(Standing::Dead, Ok);
     assert_eq!(checkup.findings, checkup_with(Standing::Active, Ok).findings);
+    let with_disk = checkup_with(Standing::Dead, |status| {
+        let shards = status.shards.into_iter().map(|shard| v1::ShardStatus { data_bytes: Some(1), ..shard }).collect();
+        Ok(v1::StatusResponse { room_bytes: Some(1), shards, ..status })
+    });
+    assert!(with_disk.capacity.disks.iter().any(|disk| disk.node == NodeId(3)));
 
     let layout = &checkup.detail.layout;
     assert_eq!(layout.nodes[2].standing_label(), "rejoining");

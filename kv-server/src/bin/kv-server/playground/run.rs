@@ -154,7 +154,8 @@ impl Session {
         print_line(format_args!("cluster {}  map version {}", cluster.cluster, cluster.map_version));
 
         for node in &cluster.nodes {
-            let leads = cluster.shards.iter().filter(|shard| shard.leader == Some(node.node)).count();
+            let leads =
+                cluster.shards.iter().filter(|shard| shard.shard.0 != 0 && shard.leader == Some(node.node)).count();
             let state = match &node.report {
                 Ok(report) if report.ready => "ready".to_owned(),
                 Ok(_) => "not ready".to_owned(),

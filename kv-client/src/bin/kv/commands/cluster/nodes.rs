@@ -280,7 +280,10 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
     };
     let mut nodes = if by_member { layout.nodes.clone() } else { layout.hosts() };
     nodes.sort_by_key(|node| node.host);
-    let mut text = table(header, nodes.iter().map(|node| row(name(node), node)).collect());
+    let meta_leader = layout.shards.iter().find(|shard| shard.arc.is_none()).and_then(|meta| meta.leader);
+    let meta_leader = meta_leader.map(|leader| if by_member { leader } else { layout.host_of(leader) });
+    let rows = nodes.iter().map(|node| row(name(node), node, meta_leader == Some(node.node)));
+    let mut text = table(header, rows.collect());
 
     for node in layout.nodes.iter().filter(|node| node.node == node.host || differs_from_host(layout, node)) {
         if let Err(reason) = &node.report {
@@ -296,7 +299,7 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
     text + &in_progress_text(layout)
 }
 
-fn row(name: String, node: &Node) -> [String; 12] {
+fn row(name: String, node: &Node, leads_meta: bool) -> [String; 12] {
     let member_state = (node.standing != Standing::Active).then(|| node.standing_label());
     let contact = match &node.report {
         Err(_) if node.is_silent() => "down",
@@ -317,7 +320,7 @@ fn row(name: String, node: &Node) -> [String; 12] {
         node.weight.to_string(),
         state,
         node.replicas.to_string(),
-        node.leads.to_string(),
+        if leads_meta { format!("{} + meta", node.leads.saturating_sub(1)) } else { node.leads.to_string() },
         of(node.data_bytes.map(bytes)),
         of(report.map(|report| bytes(report.log_bytes))),
         of(report.map(|report| bytes(report.disk_free_bytes))),
