@@ -1,7 +1,7 @@
 //! The `peers` benchmark: runs the same workloads against local kv, etcd, NATS and Valkey clusters, one at a time.
 //!
 //! By default it measures steady-state puts and gets, transactions and failover (see [`steady`]). Command-line
-//! options select the other benchmarks: [`bounds`], [`members`], [`layouts`] and [`topics`].
+//! options select the other benchmarks: [`bounds`], [`bounds::shapes`], [`members`], [`layouts`] and [`topics`].
 //!
 //! *Caveats*: the load generator and the servers share one machine. Valkey can lose acknowledged writes, as its
 //! documentation states, and is not linearizable in any configuration. NATS may serve a get from a replica that is
@@ -59,6 +59,8 @@ async fn run(args: &Args) -> Result<(), String> {
         topics::run(args).await.map_err(|error| error.to_string())
     } else if args.bounds.parts.is_some() {
         bounds::run(args).await
+    } else if let Some(count) = args.shapes {
+        bounds::shapes::run(args, count).await
     } else if args.layouts {
         layouts::run(args).await
     } else if !args.members.is_empty() {

@@ -24,7 +24,7 @@ pub(crate) const FAILOVER_SYSTEMS: [Kind; 2] = [Kind::Kv, Kind::Etcd];
 /// transactions and failover.
 #[derive(Debug, Parser)]
 #[command(name = "peers", version, args_override_self = true)]
-#[command(group = ArgGroup::new("other").args(["bounds", "members", "layouts", "topics"]))]
+#[command(group = ArgGroup::new("other").args(["bounds", "members", "layouts", "topics", "shapes"]))]
 pub(crate) struct Args {
     /// Path to the kv-server binary. Defaults to the kv-server in the same directory as this executable
     #[arg(long)]
@@ -47,11 +47,17 @@ pub(crate) struct Args {
     /// Compares a kv queue with a Valkey stream at two backlog sizes: --keys messages, and ten times as many
     #[arg(long)]
     pub(crate) topics: bool,
+    /// Draws this many transactions that share counters or keys, measures them on kv and etcd, and prints a Markdown table
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) shapes: Option<u32>,
+    /// Repeats the shapes of an earlier run. By default, they are new
+    #[arg(long, requires = "shapes")]
+    pub(crate) seed: Option<u64>,
 
-    /// Number of runs per system, for --members, --layouts, --topics and --bounds
+    /// Number of runs per system, for --members, --layouts, --topics, --shapes and --bounds
     #[arg(long, default_value_t = 5, requires = "other", value_parser = value_parser!(u32).range(1..))]
     pub(crate) repeat: u32,
-    /// Measured duration of each run in seconds, for --members, --layouts and --bounds
+    /// Measured duration of each run in seconds, for --members, --layouts, --shapes and --bounds
     #[arg(long, default_value_t = 10, requires = "other", value_parser = value_parser!(u64).range(1..))]
     pub(crate) secs: u64,
     /// Number of distinct keys, for --members, --layouts, --topics and --bounds

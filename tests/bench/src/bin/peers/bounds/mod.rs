@@ -15,6 +15,7 @@ mod cluster;
 mod expiry;
 mod failover;
 mod scan;
+pub(crate) mod shapes;
 mod store;
 mod table;
 mod transactions;

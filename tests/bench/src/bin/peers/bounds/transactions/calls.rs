@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 use crate::bounds::store::{Store, Write, etcd_txn, has_revision, has_version_below};
 
 /// Deadline for one call, including all of its retries.
-pub(super) const DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
 /// Initial value of the counter, the stock and each account. It is large enough that no run exhausts it.
 pub(super) const INITIAL: i64 = 1_000_000_000;
 /// The value of every order key.

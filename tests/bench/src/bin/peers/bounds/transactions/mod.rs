@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use kv_core::ring;
 use tokio::task::JoinSet;
 
+pub(super) use self::calls::DEADLINE;
 use super::{
     Run, joined,
     store::Store,
