@@ -134,7 +134,7 @@ pub use api::{
         snapshot::{OpenSnapshot, Snapshot},
         transaction::{
             Committed, Transact, Transaction,
-            interactive::{Interactive, Txn},
+            interactive::{Commit, Interactive, Txn},
         },
         update::{Next, Update},
         watch::{Event, Watch, Watching},

@@ -101,6 +101,7 @@ from kv_client.key_path import KeyPath as KeyPath
 from kv_client.results import (
     Blob,
     Collected,
+    Commit,
     Committed,
     DelayedMessage,
     Dropped,
@@ -135,6 +136,7 @@ __all__ = [
     "Bucket",
     "Client",
     "Collected",
+    "Commit",
     "Committed",
     "Condition",
     "Conflict",

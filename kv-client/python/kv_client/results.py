@@ -129,6 +129,15 @@ class Committed:
 
 
 @dataclass(frozen=True, slots=True)
+class Commit:
+    """What the last run of a transaction function wrote."""
+
+    revisions: dict[bytes, int]
+    """The revision of each key that was put, deleted or incremented. Deleting an absent key yields 0."""
+    published: Published | None
+
+
+@dataclass(frozen=True, slots=True)
 class Message(_HasValue):
     """A message stored in a topic."""
 
@@ -275,6 +284,11 @@ def committed_of(found: Any) -> Committed:
     revisions, reads, published = found
     entries = None if reads is None else [entry_of(read) for read in reads]
     return Committed(revisions, entries, None if published is None else Published(*published))
+
+
+def commit_of(found: Any) -> Commit:
+    revisions, published = found
+    return Commit(dict(revisions), None if published is None else Published(*published))
 
 
 def status_of(name: str, found: Any) -> TopicStatus:

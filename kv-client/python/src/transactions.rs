@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kv_client::{Transaction, Txn};
+use kv_client::{Commit, Transaction, Txn};
 use pyo3::{prelude::*, types::PyList};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -17,7 +17,7 @@ use crate::{
     errors::{Error, Result},
     locks::Guard,
     poison::locked,
-    results::{entry, published},
+    results::{Data, entry, published},
     runtime::ProcessLocal,
     waiter::Call,
 };
@@ -159,7 +159,8 @@ struct Run {
 /// task either waits for Python's reply or exits.
 enum Event {
     Run(Run),
-    End(Result<()>),
+    /// The transaction is finished. If the function raised an exception, the commit is empty.
+    End(Result<Commit>),
 }
 
 enum RunError {
@@ -191,8 +192,9 @@ impl Interactive {
         let transaction = transaction.with(timeout, |transaction, timeout| transaction.deadline(timeout.0));
 
         let task = connection.runtime.handle.spawn(async move {
-            let end = match transaction.await {
-                Ok(()) | Err(RunError::Function) => Ok(()),
+            let end = match transaction.with_commit().await {
+                Ok(((), commit)) => Ok(commit),
+                Err(RunError::Function) => Ok(Commit::default()),
                 Err(RunError::Client(error)) => Err(error.into()),
             };
             drop(events.send(Event::End(end)));
@@ -208,8 +210,9 @@ impl Interactive {
         }
     }
 
-    /// Reports whether the transaction's current attempt, if any, has succeeded. The returned call yields `true` if
-    /// Python must run the transaction's function for a new attempt, and `false` if the transaction is finished.
+    /// Reports whether the transaction's current attempt, if any, has succeeded. The returned call yields `None` if
+    /// Python must run the transaction's function for a new attempt. Otherwise it yields the revisions of the writes,
+    /// and the position of the published message, if any.
     fn next_run(&self, has_succeeded: bool) -> Result<Call> {
         let runs = Arc::clone(self.0.get()?);
         Ok(Call::new(async move {
@@ -217,10 +220,16 @@ impl Interactive {
                 let _or_it_has_panicked = run.result_sender.send(has_succeeded);
             }
             match runs.events.lock().await.recv().await.ok_or_else(Error::panicked)? {
-                Event::Run(run) => *locked(&runs.current) = Some(run),
-                Event::End(end) => return end.map(|()| false),
+                Event::Run(run) => {
+                    *locked(&runs.current) = Some(run);
+                    Ok(None)
+                }
+                Event::End(end) => {
+                    let commit = end?;
+                    let revisions = commit.revisions.into_iter().map(|(key, revision)| (Data(key), revision.0));
+                    Ok(Some((revisions.collect::<Vec<_>>(), commit.published.map(published))))
+                }
             }
-            Ok(true)
         }))
     }
 

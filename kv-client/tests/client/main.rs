@@ -14,6 +14,7 @@ mod cli;
 mod cli_data;
 #[cfg(feature = "cli")]
 mod cli_variables;
+mod commits;
 mod contention;
 mod data_failures;
 mod dependencies;

@@ -35,7 +35,7 @@ from kv_client.arguments import (
 )
 from kv_client.errors import Invalid
 from kv_client.events import event_of
-from kv_client.results import Committed, Entry, KeyEntry, Receipt, Totals, committed_of, entry_of
+from kv_client.results import Commit, Committed, Entry, KeyEntry, Receipt, Totals, committed_of, entry_of
 from kv_client.steps import Transaction, _native_of
 
 T = TypeVar("T")
@@ -488,14 +488,33 @@ class Client:
             raise TypeError(f"transact takes a Transaction, not {type(transaction).__name__}")
         return committed_of(run(_native.transact(self._native, transaction._steps, timeout)))
 
-    def transaction(self, function: Callable[[Txn], T], *, timeout: Time | None = None) -> T:
+    @overload
+    def transaction(
+        self,
+        function: Callable[[Txn], T],
+        *,
+        with_commit: Literal[False] = ...,
+        timeout: Time | None = ...,
+    ) -> T: ...
+
+    @overload
+    def transaction(
+        self, function: Callable[[Txn], T], *, with_commit: Literal[True], timeout: Time | None = ...
+    ) -> tuple[T, Commit]: ...
+
+    def transaction(
+        self, function: Callable[[Txn], T], *, with_commit: bool = False, timeout: Time | None = None
+    ) -> T | tuple[T, Commit]:
         """Runs `function` in a transaction and returns its result.
 
         The function's writes are committed atomically, and only if none of the keys it read changed in the meantime. On
         a conflict the function is retried until the timeout expires, so it should have no side effects. If the function
         raises an exception, nothing is written.
+
+        With `with_commit`, returns the function's result and a `Commit`, which has the revisions of the writes.
         """
-        return run_transaction(self._native, function, timeout)
+        result, commit = run_transaction(self._native, function, timeout)
+        return (result, commit) if with_commit else result
 
     def lock(self, name: Data, *, ttl: Time | None = None, wait: Time | None = None, value: Data | None = None) -> Lock:
         """Returns the distributed lock with the given name. Acquire it with a `with` block or `Lock.acquire`.

@@ -11,7 +11,7 @@ from kv_client._blocking import run
 from kv_client._nesting import IN_TRANSACTION_FUNCTION
 from kv_client.arguments import Data, Time, check_has_run
 from kv_client.errors import Invalid
-from kv_client.results import Entry, entry_of
+from kv_client.results import Commit, Entry, commit_of, entry_of
 from kv_client.steps import Transaction, Writes
 
 T = TypeVar("T")
@@ -41,7 +41,11 @@ class Txn(Writes):
         return self._runs
 
 
-def run_transaction(client: _native.Client, function: Callable[[Txn], T], timeout: Time | None) -> T:
+def run_transaction(
+    client: _native.Client,
+    function: Callable[[Txn], T],
+    timeout: Time | None,
+) -> tuple[T, Commit]:
     """Runs `function` in a transaction, retrying for as long as the Rust client requests another attempt."""
     runs = _native.Interactive(client, timeout, IN_TRANSACTION_FUNCTION.get())
     try:
@@ -51,7 +55,11 @@ def run_transaction(client: _native.Client, function: Callable[[Txn], T], timeou
         runs.cancel()
 
 
-def _retry(client: _native.Client, runs: _native.Interactive, function: Callable[[Txn], T]) -> T:
+def _retry(
+    client: _native.Client,
+    runs: _native.Interactive,
+    function: Callable[[Txn], T],
+) -> tuple[T, Commit]:
     run(runs.next_run(has_succeeded=False))
 
     while True:
@@ -60,11 +68,12 @@ def _retry(client: _native.Client, runs: _native.Interactive, function: Callable
             result = _call(function, txn)
         except Exception:
             # The exception may have been caused by inconsistent reads, in which case the function is retried.
-            if not run(runs.next_run(has_succeeded=False)):
+            if run(runs.next_run(has_succeeded=False)) is not None:
                 raise
         else:
-            if not run(runs.next_run(has_succeeded=True)):
-                return result
+            commit = run(runs.next_run(has_succeeded=True))
+            if commit is not None:
+                return result, commit_of(commit)
 
 
 def _call(function: Callable[[Txn], T], txn: Txn) -> T:

@@ -10,7 +10,7 @@ from kv_client._asyncio import run
 from kv_client._nesting import IN_TRANSACTION_FUNCTION
 from kv_client.arguments import Data, Time, check_has_run
 from kv_client.errors import Invalid
-from kv_client.results import Entry, entry_of
+from kv_client.results import Commit, Entry, commit_of, entry_of
 from kv_client.steps import Transaction, Writes
 
 T = TypeVar("T")
@@ -40,7 +40,11 @@ class Txn(Writes):
         return self._runs
 
 
-async def run_transaction(client: _native.Client, function: Callable[[Txn], Awaitable[T]], timeout: Time | None) -> T:
+async def run_transaction(
+    client: _native.Client,
+    function: Callable[[Txn], Awaitable[T]],
+    timeout: Time | None,
+) -> tuple[T, Commit]:
     """Runs `function` in a transaction, retrying for as long as the Rust client requests another attempt."""
     runs = _native.Interactive(client, timeout, IN_TRANSACTION_FUNCTION.get())
     try:
@@ -50,7 +54,11 @@ async def run_transaction(client: _native.Client, function: Callable[[Txn], Awai
         runs.cancel()
 
 
-async def _retry(client: _native.Client, runs: _native.Interactive, function: Callable[[Txn], Awaitable[T]]) -> T:
+async def _retry(
+    client: _native.Client,
+    runs: _native.Interactive,
+    function: Callable[[Txn], Awaitable[T]],
+) -> tuple[T, Commit]:
     await run(runs.next_run(has_succeeded=False))
 
     while True:
@@ -59,11 +67,12 @@ async def _retry(client: _native.Client, runs: _native.Interactive, function: Ca
             result = await _call(function, txn)
         except Exception:
             # The exception may have been caused by inconsistent reads, in which case the function is retried.
-            if not await run(runs.next_run(has_succeeded=False)):
+            if await run(runs.next_run(has_succeeded=False)) is not None:
                 raise
         else:
-            if not await run(runs.next_run(has_succeeded=True)):
-                return result
+            commit = await run(runs.next_run(has_succeeded=True))
+            if commit is not None:
+                return result, commit_of(commit)
 
 
 async def _call(function: Callable[[Txn], Awaitable[T]], txn: Txn) -> T:

@@ -3,7 +3,7 @@ import threading
 import pytest
 from support import PATIENCE
 
-from kv_client import Conflict, Invalid, OutcomeUnknown, Transaction
+from kv_client import Commit, Conflict, Invalid, OutcomeUnknown, Transaction
 
 
 def test_all_steps_happen_or_none(kv, name):
@@ -22,6 +22,19 @@ def test_all_steps_happen_or_none(kv, name):
         kv.transact(steps)
     assert caught.value.key in (one.encode(), other.encode())
     assert kv.get(counter).number() == 2
+
+
+def test_a_function_can_return_the_revisions_of_its_writes(kv, name):
+    counter, document, absent = (f"{name}/{letter}".encode() for letter in "abc")
+
+    def save(txn):
+        txn.increment(counter).put(document, "text").delete(absent)
+        return "saved"
+
+    result, commit = kv.transaction(save, with_commit=True)
+    assert result == "saved"
+    assert commit.revisions == {counter: kv.get(counter).revision, document: kv.get(document).revision, absent: 0}
+    assert kv.transaction(lambda txn: txn.get(absent), with_commit=True) == (None, Commit({}, None))
 
 
 def test_keep_ttl_on_an_absent_key_fails_the_transaction_without_a_rerun(kv, name):

@@ -128,7 +128,8 @@ impl Client {
 
     /// Runs a closure as a transaction and returns its result. The closure reads and writes through the [`Txn`] that it
     /// receives. The writes are committed atomically, and only if none of the keys that were read has changed. If one
-    /// has, the closure is retried until the deadline. The keys must follow the rules of [`Transaction`].
+    /// has, the closure is retried until the deadline. The keys must follow the rules of [`Transaction`]. To also get
+    /// the revisions of the writes, add [`Interactive::with_commit`].
     ///
     /// Only calls on the [`Txn`] are part of the transaction. A [scan](Client::scan) inside the closure doesn't see the
     /// closure's writes, and the commit doesn't check whether the scanned keys have changed.

@@ -12,13 +12,13 @@ use std::{
     collections::BTreeMap,
     fmt,
     future::IntoFuture,
-    ops::RangeBounds,
+    ops::{ControlFlow, RangeBounds},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::{TryFutureExt, future::BoxFuture};
 use kv_core::{
     command::{Increment, Lifetime, Mutation, transaction::TRANSACTION_KEYS_MAX},
     counter::{self, IncrementError},
@@ -26,7 +26,7 @@ use kv_core::{
 };
 use tokio::time::Instant;
 
-use super::{Transaction, contender, increment};
+use super::{Committed, Transaction, contender, increment, topic_step::Published};
 use crate::{
     api::{
         backend::Backend,
@@ -86,7 +86,27 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
         self
     }
 
-    async fn run(self) -> Result<T, E> {
+    /// Runs the transaction, and returns the closure's result together with the revisions of its writes. The closure
+    /// can't know them, because they are only assigned by the commit. Call this last, after any options.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let save = client.transaction(async |txn| {
+    ///     let is_new = txn.get("doc/7").await?.is_none();
+    ///     txn.put("doc/7", "text");
+    ///     Ok(is_new)
+    /// });
+    /// let (is_new, commit) = save.with_commit().await?;
+    /// assert!(is_new);
+    /// // The revision can serve as an ETag, or as the condition of a later write.
+    /// client.delete("doc/7").if_revision(commit.revision("doc/7").expect("it was written")).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Same as [`Client::transaction`](crate::Client::transaction).
+    pub async fn with_commit(self) -> Result<(T, Commit), E> {
         let Self { backend, mut body, deadline, is_nested } = self;
         let mut contender = contender(&backend, deadline);
         if is_nested {
@@ -98,7 +118,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             let txn = Txn { backend: backend.clone(), deadline: contender.budget.deadline, state: state.clone() };
             let result = in_closure(async { body(txn).await }).await;
             let commit = std::mem::take(&mut *lock(&state)).into_commit(result.is_ok());
-            let Some(commit) = commit else { return result };
+            let Some(commit) = commit else { return Ok((result?, Commit::default())) };
 
             if !commit.is_read_only() && !contender.budget.has_time_to_write_after(Duration::ZERO) {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
@@ -106,8 +126,8 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             }
             let keys = commit.read_modify_write_keys();
             let delay = match try_commit(&commit, &keys, &backend, &mut contender).await {
-                Ok(None) => return result,
-                Ok(Some(delay)) => delay,
+                Ok(ControlFlow::Break(committed)) => return Ok((result?, Commit::of(&commit, committed))),
+                Ok(ControlFlow::Continue(delay)) => delay,
                 Err(error) if is_write_conflict(&error, &commit) => contender.after_conflict(&keys, error.key()),
                 // Don't return the closure's own error either: its reads weren't validated, so they may be
                 // inconsistent.
@@ -121,28 +141,54 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     }
 }
 
-/// Commits one run of a closure that both read and wrote `keys`. Returns `None` once it has committed, or otherwise the
-/// delay after which the closure must run again.
+/// What the last run of a transaction's closure wrote, returned by [`Interactive::with_commit`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Commit {
+    /// The revision of each key that was put, deleted or incremented. Deleting an absent key yields revision 0.
+    pub revisions: BTreeMap<Bytes, Revision>,
+    /// The partition and offset of the first message that the transaction published, if any.
+    pub published: Option<Published>,
+}
+
+impl Commit {
+    fn of(transaction: &Transaction, Committed { revisions, published, .. }: Committed) -> Self {
+        let written = transaction.steps.mutations.iter().map(|mutation| &mutation.key);
+        let keys = written.chain(transaction.steps.increments.iter().map(|increment| &increment.key));
+        Self { revisions: keys.map(|key| key.as_bytes().clone()).zip(revisions).collect(), published }
+    }
+
+    /// Returns the revision at which the transaction wrote `key`, or `None` if it didn't write that key.
+    #[must_use]
+    pub fn revision(&self, key: impl AsRef<[u8]>) -> Option<Revision> {
+        self.revisions.get(key.as_ref()).copied()
+    }
+}
+
+/// Commits one run of a closure that both read and wrote `keys`. Returns the commit's result, or otherwise the delay
+/// after which the closure must run again.
 async fn try_commit(
     commit: &Transaction,
     keys: &[Bytes],
     backend: &Backend,
     contender: &mut Contender<'_>,
-) -> Result<Option<Delay>> {
+) -> Result<ControlFlow<Committed, Delay>> {
     if keys.is_empty() {
-        return commit.run(backend, contender).await.map(|_committed| None);
+        return commit.run(backend, contender).await.map(ControlFlow::Break);
     }
     if let Some(delay) = contender.before_write(keys) {
-        return Ok(Some(delay));
+        return Ok(ControlFlow::Continue(delay));
     }
 
-    while commit.attempt(backend, contender).await?.is_none() {
+    loop {
+        if let Some(committed) = commit.attempt(backend, contender).await? {
+            return Ok(ControlFlow::Break(committed));
+        }
         match contender.after_abort(keys) {
-            delay if contender.should_rerun(delay) => return Ok(Some(delay)),
+            delay if contender.should_rerun(delay) => return Ok(ControlFlow::Continue(delay)),
             backoff => contender.wait(backoff).await?,
         }
     }
-    Ok(None)
 }
 
 /// Returns whether a commit failed because of a concurrent write, so that a retry could succeed. Conflicts caused by a
@@ -184,7 +230,7 @@ impl<'a, T: Send + 'a, E: From<Error> + Send + 'a> IntoFuture for Interactive<'a
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+        Box::pin(self.with_commit().map_ok(|(result, _)| result))
     }
 }
 
