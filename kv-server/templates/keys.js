@@ -18,8 +18,10 @@ const REJECTIONS = [400, 401, 403, 413, 414, 431];
  * @type {Permission[] | undefined}
  */
 let permissions;
+/** Number of sign-outs. A write that outlives its user's sign-in must not show its key to the next user. */
+let signOuts = 0;
 
-// These three functions do nothing if the node does not serve keys.
+// These functions do nothing if the node does not serve keys.
 
 /** Reloads the current page of keys. */
 let listKeys = async () => {};
@@ -27,6 +29,10 @@ let listKeys = async () => {};
 export let showKeys = (/** @type {string | null} */ _prefix) => {};
 /** Adapts the screen to the user's permissions. `undefined` clears the screen, because the user has signed out. */
 export let setPermissions = (/** @type {Permission[] | undefined} */ _granted) => {};
+/** Closes the editor, after a confirmation if that discards a draft. Returns `false` if the user keeps the draft. */
+export let leaveEditor = () => true;
+/** Closes the editor, and removes its key and value from the page. */
+let clearEditor = () => {};
 
 /**
  * @template {HTMLElement} T
@@ -42,13 +48,14 @@ export function element(id, type) {
 
 /**
  * Formats a key or value for display: text with invisible characters escaped, or binary data as base64. A space counts
- * as invisible at either end.
+ * as invisible at either end. Joiners and tags are kept where they shape an emoji or a script such as Persian.
  * @param {string | undefined} text
  * @param {string | undefined} base64
  */
 function shown(text, base64) {
-  const invisible = /[\p{Cc}\p{Cf}]|(?! )\p{Z}|^ | $/gu;
-  return text?.replace(invisible, (one) => `\\u{${one.codePointAt(0)?.toString(16)}}`) ?? `base64:${base64}`;
+  const shaping = /(?<=[^\p{ASCII}\p{sc=Latin}\p{C}])[\u200c\u200d](?=[^\p{ASCII}\p{sc=Latin}])|\p{RGI_Emoji_Tag_Sequence}/v;
+  const special = new RegExp(String.raw`(${shaping.source})|[\p{Cc}\p{Cf}]|(?! )\p{Z}|^ | $`, "gv");
+  return text?.replace(special, (one, kept) => kept ?? `\\u{${one.codePointAt(0)?.toString(16)}}`) ?? `base64:${base64}`;
 }
 
 /** @param {number} ms */
@@ -56,6 +63,15 @@ function span(ms) {
   const units = Object.entries({ d: 86400e3, h: 3600e3, min: 60e3 });
   const [unit, length] = units.find(([, least]) => ms >= 2 * least) ?? ["s", 1e3];
   return `${Math.floor((10 * ms) / length) / 10} ${unit}`;
+}
+
+/**
+ * Updates a cell of the column "Expires in" from the deadline that it stores.
+ * @param {HTMLElement} cell
+ */
+function countDown(cell) {
+  const left = Number(cell.dataset.deadline) - Date.now();
+  cell.textContent = left > 0 ? span(left) : "due";
 }
 
 /**
@@ -112,11 +128,16 @@ function announce(text, isFailure) {
 function entryRow(entry, open) {
   const row = document.createElement("tr");
   const key = Object.assign(document.createElement("button"), { textContent: shown(entry.key, entry.key64), onclick: open });
-  const value = shown(entry.value?.slice(0, SHOWN_CHARS), entry.value64?.slice(0, SHOWN_CHARS));
+  // The preview joins lines and drops their indentation. The editor shows the exact value.
+  const line = entry.value?.slice(0, SHOWN_CHARS).split(/\r?\n[ \t]*/).filter(Boolean).join(" ");
+  const value = shown(line, entry.value64?.slice(0, SHOWN_CHARS));
   row.insertCell().append(key);
   Object.assign(row.insertCell(), { className: "cut", textContent: value, title: value });
-  for (const textContent of [entry.revision, entry.ttl_ms === undefined ? "never" : span(entry.ttl_ms)]) {
-    Object.assign(row.insertCell(), { className: "number", textContent });
+  Object.assign(row.insertCell(), { className: "number", textContent: entry.revision });
+  const expiry = Object.assign(row.insertCell(), { className: "number", textContent: "never" });
+  if (entry.ttl_ms !== undefined) {
+    expiry.dataset.deadline = `${Date.now() + entry.ttl_ms}`;
+    countDown(expiry);
   }
   return row;
 }
@@ -189,6 +210,8 @@ export function startKeys(ask) {
     if (create) create.hidden = !granted?.some((one) => one.writable);
     if (granted) return void listKeys();
 
+    signOuts++;
+    clearEditor();
     rows.replaceChildren();
     element("results", HTMLElement).replaceChildren();
     previous.hidden = next.hidden = true;
@@ -206,6 +229,7 @@ export function startKeys(ask) {
     listKeys();
   };
   create?.addEventListener("click", () => open());
+  setInterval(() => /** @type {NodeListOf<HTMLElement>} */ (rows.querySelectorAll("[data-deadline]")).forEach(countDown), 1000);
 }
 
 /**
@@ -215,23 +239,46 @@ export function startKeys(ask) {
 function startEditor(ask) {
   const dialog = element("entry", HTMLDialogElement);
   const form = dialog.getElementsByTagName("form")[0];
-  /** Number of times that the dialog was opened. A write uses it to detect that the dialog now shows another draft. */
-  let openings = 0;
+  const theirs = element("theirs", HTMLElement);
+  /** Number of times that the dialog was closed. A request uses it to detect that the dialog no longer shows its key. */
+  let closings = 0;
   /** The value that the dialog showed before the user changed it. */
   let original = "";
+  /**
+   * The entry in the dialog, with the revision that a write requires. It is `undefined` for a new key.
+   * @type {Entry | undefined}
+   */
+  let edited;
 
-  /** Closes the dialog, after a confirmation if that discards a draft. */
-  function leave() {
-    const hasDraft = !form.value.readOnly && form.value.value !== original;
-    if (!hasDraft || confirm("Discard your changes?")) dialog.close();
-  }
-  form.leave.onclick = leave;
+  const hasDraft = () => dialog.open && !form.value.readOnly && form.value.value !== original;
+  clearEditor = () => {
+    closings++;
+    dialog.close();
+    form.reset();
+    [edited, original, theirs.hidden] = [undefined, "", true];
+    say("");
+  };
+  leaveEditor = () => {
+    const mayLeave = !hasDraft() || confirm("Discard your changes?");
+    if (mayLeave) clearEditor();
+    return mayLeave;
+  };
+  form.leave.addEventListener("click", leaveEditor);
+  addEventListener("beforeunload", (event) => hasDraft() && event.preventDefault());
   // The dialog's `cancel` event won't do, because browsers don't let a page prevent it twice in a row.
   addEventListener("keydown", (event) => {
     if (!dialog.open || event.key !== "Escape" || event.isComposing) return;
     event.preventDefault();
-    leave();
+    leaveEditor();
   });
+
+  /**
+   * Shows a status message in the dialog.
+   * @param {string} text
+   */
+  function say(text, isFailure = false) {
+    Object.assign(form.told, { textContent: text, className: isFailure ? "banner critical" : "soft" });
+  }
 
   /**
    * Fetches the current value and revision of a listed key.
@@ -260,46 +307,67 @@ function startEditor(ask) {
   }
 
   /**
-   * Sends a write. Returns the reason for its failure, or an empty string if it succeeded.
+   * Sends a write. Returns nothing if it succeeded. After a conflict, `current` is the key's new state, which has
+   * revision 0 if the key is absent.
    * @param {"PUT" | "DELETE"} method
-   * @param {Entry} [entry]
+   * @param {Entry} entry
+   * @returns {Promise<{failure: string, current?: Entry} | undefined>}
    */
   async function send(method, entry) {
-    const query = keyQuery(entry ?? { key: form.key.value });
-    const headers = { "if-match": `"${entry?.revision ?? 0}"` };
-    const body = method === "PUT" ? form.value.value : null;
+    const query = keyQuery(entry);
+    const body = method === "PUT" ? form.value.value : undefined;
+    const done = method === "PUT" ? "saved" : "deleted";
     try {
-      if (method === "PUT" && entry && (await mustKeepTtl(query))) query.set("keep_ttl", "true");
-      await ask(`v1/keys?${query}`, { method, headers, body });
-      return "";
+      if (method === "PUT" && entry.revision !== "0" && (await mustKeepTtl(query))) query.set("keep_ttl", "true");
+      await ask(`v1/keys?${query}`, { method, headers: { "if-match": `"${entry.revision}"` }, body });
     } catch (error) {
-      if (REJECTIONS.includes(statusOf(error))) return `${reason(error)} Nothing was changed.`;
-      // The write may still have succeeded: the browser may have sent the request twice, or the error may have come
-      // from a proxy instead of the node.
-      const cause = statusOf(error) === 412 ? "The key has changed, or already exists." : `${reason(error)} The key may have changed.`;
-      return `${cause} Reopen it to see its current value.`;
+      if (REJECTIONS.includes(statusOf(error))) return { failure: `Not ${done}. ${reason(error)} Nothing was changed.` };
+      const absent = (/** @type {unknown} */ cause) => (statusOf(cause) === 404 ? { revision: "0" } : undefined);
+      /** @type {Entry | undefined} */
+      const current = statusOf(error) === 412 ? await reread(entry).catch(absent) : undefined;
+      // The write may still have succeeded: the response may be lost, or come from a proxy instead of the node.
+      if (!current) return { failure: `${reason(error)} The key may or may not have been ${done}. You can safely try again.` };
+      // A request that was sent twice conflicts with its own result.
+      if (method === "PUT" ? current.value === body : current.revision === "0") return;
+
+      let cause = entry.revision === "0" ? "A key with this name already exists." : "The key has changed since you opened it.";
+      if (current.revision === "0") cause = "The key has expired or was deleted.";
+      return { failure: `Not ${done}. ${cause}`, current };
     }
+  }
+
+  /**
+   * Shows a key's new state beside the draft. The user has then seen that state, so the next write may replace it.
+   * Returns advice on how to continue.
+   * @param {Entry} current
+   */
+  function showConflict(current) {
+    theirs.hidden = current.revision === "0";
+    form.current.value = theirs.hidden ? "" : valueText(current);
+    if (!edited) return "Choose another name.";
+    edited = { ...edited, revision: current.revision };
+    return theirs.hidden ? "Save now creates it, without a time to live." : "Save or Delete now replaces what is stored.";
   }
 
   /**
    * Saves or deletes the key in the dialog. A failure appears in the dialog only if that has stayed open since.
    * @param {"PUT" | "DELETE"} method
-   * @param {Entry} [entry]
    */
-  async function write(method, entry) {
-    const opening = openings;
+  async function write(method) {
+    const [closingsBefore, signOutsBefore] = [closings, signOuts];
     const action = `${method === "PUT" ? "Saving" : "Deleting"} ${form.key.value}`;
-    form.told.value = `${action}…`;
-    setEditable(entry, false);
-    const failure = await send(method, entry);
+    say(`${action}…`);
+    setEditable(edited, false);
+    const { failure, current } = (await send(method, edited ?? { key: form.key.value, revision: "0" })) ?? {};
+    if (signOutsBefore !== signOuts) return;
 
-    const isShown = dialog.open && opening === openings;
+    const isShown = dialog.open && closingsBefore === closings;
     if (failure && isShown) {
-      form.told.value = `${action}: ${failure}`;
-      setEditable(entry, true);
+      say(current ? `${failure} ${showConflict(current)}` : failure, true);
+      setEditable(edited, true);
     } else {
-      if (isShown) dialog.close();
-      announce(`${action}: ${failure || "done."}`, Boolean(failure));
+      if (isShown) clearEditor();
+      announce(`${action}: ${failure ?? "done."}`, Boolean(failure));
     }
     listKeys();
   }
@@ -322,19 +390,23 @@ function startEditor(ask) {
   function load(entry) {
     const mayWrite = !entry || Boolean(permissions?.some((one) => one.writable && keyText(entry).startsWith(one.prefix)));
     const refused = form.save && !mayWrite ? "You may not change this key." : undefined;
-    original = form.value.value = isText(entry) ? (entry?.value ?? "") : shown(entry?.value, entry?.value64);
-    const note = refused ?? (isText(entry) ? "" : "The page can't edit these bytes.");
-    form.told.value = entry ? `Revision ${entry.revision}${note && `. ${note}`}` : "";
+    edited = entry;
+    original = form.value.value = entry ? valueText(entry) : "";
     setEditable(entry, !refused);
-    if (!form.save) return;
+    const uneditable = isText(entry) ? "" : "The page can't edit these bytes.";
+    const note = refused ?? (form.value.readOnly ? uneditable : "Save keeps the key's time to live, if it has one.");
+    say(entry ? `Revision ${entry.revision}${note && `. ${note}`}` : "");
+    if (form.save) form.save.hidden = form.drop.hidden = !mayWrite;
+  }
 
-    form.save.hidden = form.drop.hidden = !mayWrite;
-    form.onsubmit = () => void write("PUT", entry);
-    form.drop.onclick = () => confirm(`Delete ${form.key.value}?`) && write("DELETE", entry);
+  if (form.save) {
+    form.onsubmit = () => void write("PUT");
+    form.drop.onclick = () => confirm(`Delete ${form.key.value}?`) && write("DELETE");
   }
 
   return async (/** @type {Entry | undefined} */ listed = undefined) => {
-    const opening = ++openings;
+    clearEditor();
+    const closingsBefore = closings;
     form.key.value = listed ? shown(listed.key, listed.key64) : "";
     load(listed);
     dialog.showModal();
@@ -342,15 +414,23 @@ function startEditor(ask) {
 
     // The listing may be hours old, so the value can't be edited until it has been read again.
     setEditable(listed, false);
-    form.told.value = "Reading…";
+    say("Reading…");
     try {
       const current = await reread(listed);
-      if (opening === openings) load(current);
+      if (closingsBefore === closings) load(current);
     } catch (error) {
       const cause = statusOf(error) === 404 ? "The key no longer exists." : reason(error);
-      if (opening === openings) form.told.value = `${cause} This is its value when it was listed.`;
+      if (closingsBefore === closings) say(`${cause} This is its value when it was listed.`, true);
     }
   };
+}
+
+/**
+ * Returns an entry's value as the editor shows it: unchanged if a textarea can hold it, and otherwise escaped.
+ * @param {Entry} entry
+ */
+function valueText(entry) {
+  return isText(entry) ? (entry.value ?? "") : shown(entry.value, entry.value64);
 }
 
 /**

@@ -1,10 +1,12 @@
 // Streams live updates for the screen named in the URL fragment. The login token is kept only in this module's memory.
 
-import { element, setPermissions, showKeys, startKeys } from "./keys.js";
+import { element, leaveEditor, setPermissions, showKeys, startKeys } from "./keys.js";
 
 /** Time without data after which the stream counts as lost. The node sends data at least every two seconds. */
 const SILENCE_MS = 5000;
 const RETRY_MS = 1000;
+/** Timeout of any other request. A running node responds sooner, if only with a timeout of its own. */
+const REQUEST_MS = 15_000;
 
 const live = element("live", HTMLElement);
 const login = element("login", HTMLFormElement);
@@ -18,7 +20,7 @@ let following = new AbortController();
 async function ask(path, options = {}) {
   const headers = new Headers(options.headers);
   if (token) headers.set("authorization", `Bearer ${token}`);
-  const response = await fetch(path, { ...options, headers });
+  const response = await fetch(path, { signal: AbortSignal.timeout(REQUEST_MS), ...options, headers });
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({ detail: `status ${response.status}` }));
   if (response.status === 401) signOut(problem.detail);
@@ -127,7 +129,6 @@ function show() {
   following = new AbortController();
   signOutButton.hidden = !token;
   keys.hidden = screen !== "keys" || !login.hidden;
-  if (keys.hidden) keys.querySelector("dialog")?.close();
   if (!login.hidden) {
     live.replaceChildren();
     document.title = "kv";
@@ -157,7 +158,8 @@ document.addEventListener("submit", (event) => {
   }
 });
 signOutButton.onclick = () => signOut("");
-addEventListener("hashchange", show);
+// Going back can't be cancelled, so undo it if the user keeps a draft.
+addEventListener("hashchange", ({ oldURL }) => (leaveEditor() ? show() : history.pushState(null, "", oldURL)));
 document.addEventListener("visibilitychange", show);
 startKeys(ask);
 show();

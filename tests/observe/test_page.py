@@ -1,4 +1,4 @@
-"""The page in Chromium."""
+"""The page in Chromium, and one tour of it in Firefox."""
 
 import json
 import re
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from browser import SCREENS, tab, visit
+from browser import SCREENS, firefox, tab, tab_with_certificate, visit
 from launcher import Cluster, Failure, fetch
 from playwright.sync_api import Page, Route, expect
 
@@ -26,6 +26,12 @@ def page() -> Iterator[Page]:
 def sign_in(page: Page, token: str) -> None:
     page.get_by_label("Token").fill(token)
     page.keyboard.press("Enter")
+
+
+def page_contents(page: Page) -> str:
+    """The page's markup and the values of its fields, including hidden ones."""
+    values = page.evaluate("[...document.querySelectorAll('input, textarea')].map((field) => field.value)")
+    return page.content() + str(values)
 
 
 def test_each_screen_shows_markup_as_text_fits_a_phone_and_logs_nothing(page: Page) -> None:
@@ -91,7 +97,7 @@ def test_a_host_has_one_row_and_fails_as_one(page: Page) -> None:
 def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) -> None:
     def save(value: str) -> None:
         page.get_by_label("Value").fill(value)
-        page.get_by_text("Save").click()
+        page.get_by_role("button", name="Save").click()
 
     key = "a/../b c+&%"
     with Cluster("a", "--ui --http-data --ui-write") as cluster:
@@ -102,7 +108,7 @@ def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) ->
         expect(page.get_by_label("Value")).to_be_editable()
         cluster.kv("put", key, "theirs", "--ttl", "5h")
         save("mine")
-        expect(page.locator("output")).to_contain_text("has changed")
+        expect(page.locator("output")).to_contain_text("Not saved. The key has changed")
         page.once("dialog", lambda question: question.accept())
         page.keyboard.press("Escape")
         expect(page.locator("#entries")).to_contain_text("theirs")
@@ -136,7 +142,7 @@ def test_an_edit_keeps_a_deadline_that_was_set_after_the_listing(page: Page, kee
         for key in ("late", "permanent"):
             page.get_by_role("button", name=key).click()
             page.get_by_label("Value").fill("second")
-            page.get_by_text("Save").click()
+            page.get_by_role("button", name="Save").click()
             expect(page.locator("dialog")).to_be_hidden()
         expect(page.locator("#entries td:nth-child(2)")).to_have_text(["second", "second"])
         expect(page.locator("#entries td:last-child")).to_have_text(["4.9 h", "never"])
@@ -373,7 +379,158 @@ def test_a_new_cluster_raises_no_alarm(page: Page) -> None:
         }""")
         for number in (2, 3):
             cluster.add(f"--node {number} {cluster.address_flags(number)}")
+        cluster.init()
         expect(page.locator("h1")).to_have_text("Healthy")
         assert page.evaluate("alarms") == []
     finally:
         cluster.__exit__(None)
+
+
+def test_signing_out_leaves_no_key_or_value_in_the_page(page: Page) -> None:
+    held: list[Route] = []
+    with Cluster("a", "--ui --http-data --ui-write", secure=True) as cluster:
+        cluster.kv("auth", "enable")
+        cluster.kv("put", "app/secret-key", "secret-value")
+        token = cluster.kv("user add ann --monitor --write app/")["token"]
+        page.goto(cluster.url(1) + "/#keys")
+        sign_in(page, token)
+        page.get_by_role("button", name="app/secret-key").click()
+        page.get_by_label("Value").fill("secret-draft")
+
+        # This save ends only after its user has left.
+        page.route("**/v1/keys?key=*", lambda it: held.append(it) if it.request.method == "PUT" else it.continue_())
+        with page.expect_request(lambda request: request.method == "PUT"):
+            page.get_by_role("button", name="Save").click()
+        page.keyboard.press("Escape")
+        page.get_by_role("button", name="Sign out").click()
+        assert "secret" not in page_contents(page)
+        with page.expect_response(lambda response: response.request.method == "PUT"):
+            held[0].continue_()
+
+        # A revoked user is signed out while the editor is open.
+        sign_in(page, token)
+        page.get_by_role("button", name="app/secret-key").click()
+        expect(page.get_by_label("Value")).to_be_editable()
+        expect(page.locator("#results")).to_be_empty()
+        cluster.kv("user", "revoke", "ann")
+        expect(page.get_by_label("Token")).to_be_visible()
+        assert "secret" not in page_contents(page)
+
+
+def test_going_back_or_reloading_asks_before_it_discards_a_draft(page: Page) -> None:
+    with Cluster("a", "--ui --http-data --ui-write") as cluster:
+        page.goto(cluster.url(1))
+        visit(page, "keys")
+        page.get_by_text("New key").click()
+        page.get_by_label("Value").fill("draft")
+        for action in ("history.back()", "location.reload()"):
+            with page.expect_event("dialog") as question:
+                page.evaluate(f"setTimeout(() => {action})")
+            question.value.dismiss()
+            expect(page).to_have_url(re.compile("#keys$"))
+            expect(page.get_by_label("Value")).to_be_visible()
+            expect(page.get_by_label("Value")).to_have_value("draft")
+
+        page.once("dialog", lambda question: question.accept())
+        page.go_back()
+        expect(page.get_by_text(SCREENS["overview"])).to_be_visible()
+
+
+def test_a_conflict_names_its_cause_and_shows_the_stored_value_beside_the_draft(page: Page) -> None:
+    save, status = page.get_by_role("button", name="Save"), page.locator("output")
+    with Cluster("a", "--ui --http-data --ui-write") as cluster:
+        cluster.kv("put", "k", "first")
+        page.goto(cluster.url(1) + "/#keys")
+        page.get_by_role("button", name="k", exact=True).click()
+        page.get_by_label("Value").fill("mine")
+        expect(status).to_contain_text("Save keeps the key's time to live")
+
+        cluster.kv("put", "k", "theirs")
+        save.click()
+        expect(status).to_contain_text("Not saved. The key has changed")
+        expect(status).to_contain_class("critical")
+        expect(page.get_by_label("Stored now")).to_have_value("theirs")
+
+        cluster.kv("del", "k")
+        save.click()
+        expect(status).to_contain_text("Not saved. The key has expired or was deleted")
+        expect(page.get_by_label("Stored now")).to_be_hidden()
+        save.click()
+        expect(page.locator("#results")).to_contain_text("Saving k: done.")
+
+        page.get_by_text("New key").click()
+        page.get_by_label("Key").fill("k")
+        for _ in range(2):
+            save.click()
+            expect(status).to_contain_text("Not saved. A key with this name already exists")
+        assert cluster.kv("get", "k")["value"] == "mine"
+
+
+def test_a_save_to_a_frozen_node_times_out_and_can_be_repeated(page: Page) -> None:
+    with Cluster("a", "--ui --http-data --ui-write") as cluster:
+        cluster.kv("put", "k", "first")
+        page.goto(cluster.url(1) + "/#keys")
+        page.get_by_role("button", name="k", exact=True).click()
+        page.get_by_label("Value").fill("second")
+        cluster.node(1).process.send_signal(signal.SIGSTOP)
+        page.get_by_role("button", name="Save").click()
+        expect(page.locator("output")).to_contain_text("may or may not have been saved")
+        cluster.node(1).process.send_signal(signal.SIGCONT)
+        page.get_by_role("button", name="Save").click()
+        expect(page.locator("#results")).to_contain_text("Saving k: done.")
+
+
+def test_the_list_shows_text_as_it_reads_and_counts_down(page: Page) -> None:
+    persian, family = "\u0645\u06cc\u200c\u0631\u0648\u0645", "\U0001f469\u200d\U0001f467"
+    with Cluster("a", "--ui --http-data") as cluster:
+        for number, value in enumerate(['{\n  "a": 1\n}\n', persian, family, "a\u200db"]):
+            cluster.kv(f"put {number} --ttl 5h", value)
+        page.clock.install()
+        page.goto(cluster.url(1) + "/#keys")
+        expect(page.locator("#entries td:nth-child(2)")).to_have_text(['{ "a": 1 }', persian, family, "a\\u{200d}b"])
+        assert persian in page.locator("#entries").inner_text()
+        page.clock.fast_forward("02:00:00")
+        expect(page.locator("#entries td:last-child").first).to_have_text("2.9 h")
+
+
+def test_a_restarted_node_does_not_list_old_settings_as_events(page: Page) -> None:
+    with Cluster("a", "--ui") as cluster:
+        cluster.kv("config set slow-ms 77")
+        cluster.restart()
+        page.goto(cluster.url(1))
+        expect(page.locator("dd").last).to_have_text("this node started")
+        cluster.kv("config set repair-minutes 20")
+        expect(page.locator("dl")).to_contain_text("repair-minutes is 20")
+        expect(page.locator("dl")).not_to_contain_text("slow-ms")
+
+
+def test_a_browser_without_a_certificate_learns_how_to_get_in(page: Page) -> None:
+    with Cluster("a", "--ui", secure=True) as cluster:
+        page.goto(cluster.url(1))
+        expect(page.get_by_role("alert")).to_contain_text(re.compile("openssl pkcs12.*kv auth enable"))
+
+
+def test_a_browser_that_trusts_the_cluster_signs_in_with_its_certificate(tmp_path: Path) -> None:
+    with Cluster("a", "--ui", secure=True) as cluster:
+        cluster.kv("auth", "enable")
+        with tab_with_certificate(tmp_path, cluster.directory, "admin") as page:
+            page.goto(cluster.url(1))
+            expect(page.locator("#live")).to_contain_text("· admin")
+            expect(page.get_by_label("Token")).to_be_hidden()
+
+
+def test_firefox_shows_each_screen_and_saves_a_key(tmp_path: Path) -> None:
+    with Cluster("a", "--ui --http-data --ui-write") as cluster, firefox(tmp_path, cluster.url(1)) as evaluate:
+
+        def until_shown(text: str) -> None:
+            cluster.until(lambda: text in evaluate("document.body.innerText"))
+
+        cluster.kv("put", "k", "first")
+        for screen, text in [*SCREENS.items(), ("keys", "first")]:
+            evaluate(f"location.hash = '{screen}'")
+            until_shown(text)
+        evaluate("document.querySelector('#entries button').click()")
+        until_shown("Save keeps")
+        evaluate("const form = document.querySelector('dialog form'); form.value.value = 'second'; form.save.click()")
+        until_shown("Saving k: done.")
+        assert cluster.kv("get", "k")["value"] == "second"

@@ -54,7 +54,7 @@ pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardM
     }
 
     for node in before.map().nodes.iter().map(|known| known.node) {
-        log_member_state(node, before.map().members.standing(node), map.members.standing(node));
+        log_member_state(own, node, before.map().members.standing(node), map.members.standing(node));
     }
 
     for row in map.shards.iter().filter(|row| before.row(row.shard).is_none()) {
@@ -80,9 +80,12 @@ fn log_description(own: NodeId, before: &NodeDescription, now: &NodeDescription)
     }
 }
 
-fn log_member_state(node: NodeId, before: Standing, now: Standing) {
+fn log_member_state(own: NodeId, node: NodeId, before: Standing, now: Standing) {
     match (before, now) {
         _ if before == now => {}
+        (_, Standing::Dead) if node == own => {
+            tracing::warn!("this node was declared dead during an outage, and is rejoining")
+        }
         (_, Standing::Dead) => {
             tracing::warn!(%node, "a node was declared dead; its replicas will be rebuilt on other nodes")
         }

@@ -101,6 +101,11 @@ async fn a_node_that_is_back_is_not_shown_as_dead() {
     assert!(overview.contains(">rejoining<"), "{overview}");
     assert!(!overview.contains("dead"), "{overview}");
     assert!(!overview.to_lowercase().contains("add a node"), "{overview}");
+
+    // The node learns of its death and of the setting only now, but neither is news.
+    let own = read_until_shown(&mut open(&Caller::of(&cluster, 3), "overview").await, "this node is rejoining").await;
+    assert!(!own.contains("dead"), "{own}");
+    assert!(!own.contains("repair-minutes is"), "{own}");
 }
 
 #[tokio::test]
@@ -116,13 +121,14 @@ async fn a_user_with_monitor_permission_sees_the_cluster_and_only_its_own_prefix
     nobody.ask("GET /").await.expect(200);
     nobody.ask("GET /ui/events").await.expect(401);
     add_user(&cluster, "reader", Rights::default().read("own/")).await.ask("GET /ui/events").await.expect(403);
-    let monitor = add_user(&cluster, "monitor", Rights::default().read("own/").monitor()).await;
+    let monitor = add_user(&cluster, "monitor", Rights::default().read("own/eu/").monitor()).await;
     until(async || !read_until_shown(&mut open(&monitor, "overview").await, "").await.contains("node-silent")).await;
 
     let mut hot = open(&monitor, "hot").await;
+    read_until_shown(&mut hot, "No recent operations").await;
     let admin = client.admin();
     tokio::spawn(keep_reading(client));
-    assert!(!read_until_shown(&mut hot, "own/").await.contains("secret"));
+    assert!(!read_until_shown(&mut hot, "<code>own/</code>").await.contains("secret"));
     admin.revoke_user("monitor").await.unwrap();
     assert!(hot.rest().await.ends_with(b"0\r\n\r\n"));
 }

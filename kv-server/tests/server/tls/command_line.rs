@@ -53,3 +53,14 @@ fn the_playground_runs_with_tls_and_no_authority_goes_among_its_data() {
     assert_eq!(mode(&directory.path().join("data/1")), 0o700);
     assert!(run(directory.path(), &["certificates", "data/1/certs", "--host", "a"]).1.contains("data directory"));
 }
+
+#[test]
+#[ignore = "slow"]
+fn the_secure_playground_prints_a_token_for_the_web_ui_on_every_run() {
+    let directory = tempfile::tempdir().unwrap();
+    for _ in 0..2 {
+        let (code, output) = run(directory.path(), &["playground", "--secure", "--nodes", "1", "--data", "data"]);
+        assert_eq!(code, 0, "{output}");
+        assert!(output.contains("token for the web UI: kv_"), "{output}");
+    }
+}

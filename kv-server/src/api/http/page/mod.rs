@@ -145,14 +145,15 @@ impl Page {
 
     fn event(&self, view: &View, wanted: ScreenRequest, caller: &Caller, topics: Option<&Topics>) -> String {
         let security = &self.shared.security;
+        let readable = caller.readable_prefixes(security);
         let viewer = Viewer {
             name: caller.audit_line(security, "").user,
             has_keys: self.sites.has_keys,
-            may_read: &|prefix| caller.is_permitted(security, Need::Read(prefix)),
+            readable: &readable,
             topics,
         };
         let html = screens::render(view, wanted, &viewer, &self.journal);
-        let prefixes = Vec::from_iter(caller.readable_prefixes(security).iter().map(|prefix| {
+        let prefixes = Vec::from_iter(readable.iter().map(|prefix| {
             let is_writable = caller.is_permitted(security, Need::Write(prefix));
             json!({ "prefix": String::from_utf8_lossy(prefix), "writable": is_writable })
         }));

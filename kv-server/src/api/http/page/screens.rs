@@ -7,6 +7,7 @@ use std::{
 };
 
 use askama::Template;
+use bytes::Bytes;
 use kv_client::{
     ReplicaStatus, ShardStatus,
     admin::{Node, Shard, Standing, doctor::quantile, format},
@@ -64,7 +65,8 @@ pub(super) struct Viewer<'a> {
     pub(super) name: String,
     /// Whether the HTTP port serves the key-value API (`--http-data`).
     pub(super) has_keys: bool,
-    pub(super) may_read: &'a dyn Fn(&[u8]) -> bool,
+    /// The key prefixes that the user may read.
+    pub(super) readable: &'a [Bytes],
     /// The topics that the user may read. `None` unless the user is viewing the web UI's topics screen and the HTTP
     /// port serves the key-value API.
     pub(super) topics: Option<&'a Topics>,
@@ -211,7 +213,13 @@ impl Screen<'_> {
     }
 
     fn busy_prefixes(&self) -> Vec<(String, f64, f64)> {
-        let is_shown = |busy: &v1::Busy| self.viewer.has_keys && (self.viewer.may_read)(&busy.prefix);
+        // A user of `orders/eu/` also sees `orders/`, but not `orders`, which would be a whole key of someone else.
+        let overlaps = |busy: &[u8], own: &[u8]| {
+            busy.starts_with(own) || (own.starts_with(busy) && matches!(busy, [.., b'/' | b':']))
+        };
+        let is_shown = |busy: &v1::Busy| {
+            self.viewer.has_keys && self.viewer.readable.iter().any(|own| overlaps(&busy.prefix, own))
+        };
         self.busiest(|vitals| &vitals.prefixes, |busy| is_shown(busy).then(|| shown(&busy.prefix)))
     }
 
@@ -229,7 +237,11 @@ fn condition(node: &Node) -> (State, &'static str, &'static str) {
     let changing = |tooltip| (State::Changing, node.standing_label(), tooltip);
     match (&node.report, node.standing) {
         _ if node.is_silent() => (State::Unserved, "down", "Neither this node nor any shard's leader can reach it."),
-        (Err(_), _) => (State::Degraded, "no status", "It replicates data, but this node can't fetch its status."),
+        (Err(_), _) => (
+            State::Degraded,
+            "no status",
+            "Its peers heard from it a moment ago, but this node can't fetch its status.",
+        ),
         _ if node.is_unreachable => (State::Unserved, "unreachable", "It runs, but most nodes can't connect to it."),
         (Ok(report), _) if !report.ready => (State::Degraded, "not ready", "It runs, but doesn't serve clients."),
         _ if node.is_slow => (State::Degraded, "slow", "It is much slower than its peers, so it leads no shards."),

@@ -12,8 +12,14 @@ mod sockets;
 mod status;
 mod topics;
 
-use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
+use std::{
+    process::ExitCode,
+    sync::mpsc as blocking,
+    thread,
+    time::{Duration, Instant},
+};
 
+use kv_client::{Secret, admin::Rights};
 use kv_common::text::shown_path;
 use kv_server::{Config, Failure, Trouble, testing::TestCluster};
 use rustyline::{DefaultEditor, ExternalPrinter, error::ReadlineError};
@@ -92,6 +98,7 @@ async fn run_playground(arguments: cli::Playground, logger: &logging::Logger) ->
     }
     if arguments.secure {
         print_line(format_args!("  export KV_ENDPOINTS='{}'", session.cluster.url()));
+        print_line(format_args!("  token for the web UI: {}", issue_ui_token(&session).await?.reveal()));
     }
     if let Some(sockets) = &sockets {
         print_line(format_args!("  {}", sockets.export_line()));
@@ -105,6 +112,17 @@ async fn run_playground(arguments: cli::Playground, logger: &logging::Logger) ->
     prompt(&mut session).await?;
     session.open.close().await;
     Ok(0)
+}
+
+/// Returns a new token of the user `ui`, who may monitor the cluster and edit all keys.
+async fn issue_ui_token(session: &Session) -> Result<Secret, Failure> {
+    let admin = session.client.admin();
+    let issued = match admin.add_user("ui", Rights::default().monitor().write_all()).await {
+        // With `--data`, an earlier run may have added the user.
+        Err(_) => admin.rotate_token("ui", Duration::ZERO).await,
+        added => added,
+    };
+    issued.map(|issued| issued.token).map_err(|error| Failure::new(Trouble::Internal, error.to_string()))
 }
 
 /// Runs commands separated by `;` until one fails. Returns the exit status of the last command that ran.
