@@ -31,6 +31,7 @@
 //! | feature | see |
 //! |---|---|
 //! | keys built from user input and integers | [`KeyPath`] |
+//! | a client for the keys of one tenant | [`Client::prefixed`] |
 //! | ordered range scans | [`Client::scan`] |
 //! | parallel operations on a range | [`Client::count`], [`Client::map_reduce`], [`Client::partitions`], [`Client::delete_prefix`] |
 //! | point-in-time reads of a range | [`Client::snapshot`] |

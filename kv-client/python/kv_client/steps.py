@@ -64,7 +64,7 @@ class Writes(ABC):
         A transaction can publish to only one partition, and cannot both publish and acknowledge messages.
         """
         name: Any = getattr(topic, "name", topic)
-        return self._add(Step.publish(name, value, key))
+        return self._add(Step.publish(name, value, key, getattr(topic, "_client", None)))
 
     def ack(self, delivery: _sync.Delivery | aio.Delivery) -> Self:
         """Acknowledges a delivery as part of the transaction, so that the writes are applied once per message.

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use bytes::Bytes;
 use kv_client::{ClientBuilder, ErrorKind, Tls, testing::MemoryKv};
 use pyo3::prelude::*;
 
@@ -28,6 +29,8 @@ pub(crate) struct Client {
 enum Store {
     Cluster(Box<ClientBuilder>),
     Memory(ProcessLocal<MemoryKv>),
+    /// The keys under a prefix of another client, whose connection is shared.
+    Prefixed(Py<Client>, Bytes),
 }
 
 enum State {
@@ -44,7 +47,15 @@ impl Client {
     }
 
     pub(crate) fn is_in_memory(&self) -> bool {
-        matches!(self.store, Store::Memory(_))
+        matches!(self.unprefixed().store, Store::Memory(_))
+    }
+
+    pub(crate) fn is_prefixed(&self) -> bool {
+        matches!(self.store, Store::Prefixed(..))
+    }
+
+    fn unprefixed(&self) -> &Self {
+        if let Store::Prefixed(parent, _) = &self.store { parent.get().unprefixed() } else { self }
     }
 
     /// Returns the connection for the current process, creating it if necessary.
@@ -63,6 +74,8 @@ impl Client {
         let client = match &self.store {
             Store::Cluster(builder) => builder.clone().connect_lazy()?,
             Store::Memory(store) => store.get()?.client(),
+            // The result isn't cached, so that it follows the parent when that is closed or reconnects after a fork.
+            Store::Prefixed(parent, prefix) => return parent.get().connection()?.prefixed(prefix),
         };
         let connection = Connection::new(Runtime::current()?, client);
         *state = State::Open(connection.own(Arc::clone(&connection)));
@@ -112,9 +125,16 @@ impl Client {
         Ok(Self { store: Store::Cluster(Box::new(builder)), state: Mutex::new(State::Unused) })
     }
 
+    /// Returns a client for the keys under `prefix`.
+    fn prefixed(parent: Py<Self>, prefix: Key) -> Result<Self> {
+        // Validate the prefix without starting the runtime's thread, which a process may not want before it forks.
+        MemoryKv::new().client().prefixed(&prefix.0)?;
+        Ok(Self { store: Store::Prefixed(parent, prefix.0), state: Mutex::new(State::Unused) })
+    }
+
     /// Returns a call that discovers the cluster. For an in-memory store, the call does nothing.
     fn connect(&self, timeout: Option<Time>) -> Result<Call> {
-        let client = self.get()?;
+        let client = self.unprefixed().get()?;
         let has_cluster = !self.is_in_memory();
         Ok(Call::done(async move {
             if has_cluster {

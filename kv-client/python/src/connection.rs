@@ -46,6 +46,12 @@ impl Connection {
         Arc::new(Self { runtime, client, topics: Mutex::default(), closing })
     }
 
+    /// Returns a view of this connection for the keys under `prefix`. Closing this connection also stops the view's tasks.
+    pub(crate) fn prefixed(&self, prefix: &[u8]) -> Result<Arc<Self>> {
+        let (client, closing) = (self.client.prefixed(prefix)?, Arc::clone(&self.closing));
+        Ok(Arc::new(Self { runtime: self.runtime, client, topics: Mutex::default(), closing }))
+    }
+
     pub(crate) fn topic(&self, name: String) -> Topic {
         let mut topics = locked(&self.topics);
         if topics.len() >= TOPICS_MAX && !topics.contains_key(&name) {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kv_client::{Commit, Transaction, Txn};
+use kv_client::{Commit, Transaction, Txn, topics::Topic};
 use pyo3::{prelude::*, types::PyList};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -30,12 +30,23 @@ enum Action {
     /// An operation on a key. If it is invalid, the transaction that gets it fails with its error.
     OnKey(kv_client::Result<kv_client::Step>),
     Publish {
-        topic: String,
+        topic: TopicName,
         key: Bytes,
         value: Bytes,
     },
     Ack(Py<Delivery>),
     Fence(Py<Guard>),
+}
+
+/// A topic's name, and the client of the `Topic` object if the application passed one.
+struct TopicName(String, Option<Py<Client>>);
+
+impl TopicName {
+    /// Returns the topic for a transaction of `client`. A prefixed client has no topics, but can use another client's.
+    fn get(&self, client: &Client) -> Result<Topic> {
+        let Self(name, owner) = self;
+        owner.as_ref().filter(|_| client.is_prefixed()).map_or(client, Py::get).topic(Text(name.clone()))
+    }
 }
 
 #[pymethods]
@@ -67,8 +78,9 @@ impl Step {
     }
 
     #[staticmethod]
-    fn publish(topic: Text, value: Value, key: Option<Key>) -> Self {
-        Self(Action::Publish { topic: topic.0, key: key.map_or_default(|key| key.0), value: value.0 })
+    fn publish(topic: Text, value: Value, key: Option<Key>, owner: Option<Py<Client>>) -> Self {
+        let topic = TopicName(topic.0, owner);
+        Self(Action::Publish { topic, key: key.map_or_default(|key| key.0), value: value.0 })
     }
 
     #[staticmethod]
@@ -95,7 +107,7 @@ impl Action {
         Ok(match self {
             Self::OnKey(step) => transaction.step(step.clone()),
             Self::Publish { topic, key, value } => {
-                transaction.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone())
+                transaction.publish_with_key(&topic.get(client)?, key, value.clone())
             }
             Self::Ack(delivery) => transaction.ack(delivery.get().get()?),
             Self::Fence(guard) => guard.get().fence(|guard| transaction.fence(guard))?,
@@ -106,7 +118,7 @@ impl Action {
         match self {
             Self::OnKey(step) => txn.step(step.clone()),
             Self::Publish { topic, key, value } => {
-                txn.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone());
+                txn.publish_with_key(&topic.get(client)?, key, value.clone());
             }
             Self::Ack(delivery) => txn.ack(delivery.get().get()?),
             Self::Fence(guard) => guard.get().fence(|guard| txn.fence(guard))?,

@@ -1,5 +1,9 @@
 //! The backend that executes a client's operations: a cluster with the client's near-cache in front of it, an
 //! in-process store, or a snapshot of either.
+//!
+//! The backend of a [prefixed client](Client::prefixed) translates the keys of single-key operations itself. Operations
+//! on ranges and transactions need full keys earlier, to find their shards and queues. They call [`Backend::unprefixed`]
+//! first, and a backend that still has its prefix rejects them, so that no operation can bypass the prefix by mistake.
 
 use std::{
     collections::HashMap,
@@ -11,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either};
-use kv_core::{error::Error as CoreError, range::KeyRange, shard_map::ShardMap, watch::WatchToken};
+use kv_core::{error::Error as CoreError, range::KeyRange, shard_map::ShardMap, types::Key, watch::WatchToken};
 use kv_proto::v1;
 use tokio::{
     runtime::{self, Handle},
@@ -29,8 +33,9 @@ use super::{
 use crate::{
     model::{
         error::{Error, ErrorKind, Outcome, Result},
-        operation::{Answer, Feed, Operation, Subscription},
+        operation::{Answer, Feed, Operation, Subscription, Write},
         poison::lock,
+        prefix::Prefix,
         snapshot::{View, check_read},
         types::{Consistency, DEADLINE_DEFAULT, Durability, TIMEOUT_MAX},
     },
@@ -136,6 +141,8 @@ pub(crate) struct Backend {
     claims: Vec<Arc<Claim>>,
     /// Whether writes may change the [records] of topics and blobs. This is only set for the code that maintains them.
     pub(super) has_record_access: bool,
+    /// The prefix to which the keys of this backend's operations are relative.
+    pub(super) prefix: Prefix,
 }
 
 // A panic in application code can't leave the client inconsistent, because no application code runs while the client
@@ -245,13 +252,38 @@ impl Backend {
 
     fn new(store: Store, settings: Settings) -> Self {
         let shared = Shared { store, settings, releases: Arc::default(), key_queues: KeyQueues::default() };
-        Self { shared: Arc::new(shared), claims: Vec::new(), has_record_access: false }
+        Self { shared: Arc::new(shared), claims: Vec::new(), has_record_access: false, prefix: Prefix::default() }
     }
 
     /// Returns a clone of this backend that is tied to the given distributed locks. Its operations fail if a cluster
     /// restore has invalidated the fencing token of any of these locks.
     pub(super) fn with_claims(&self, claims: &[Arc<Claim>]) -> Self {
-        Self { shared: self.shared.clone(), claims: claims.to_vec(), has_record_access: self.has_record_access }
+        Self {
+            shared: self.shared.clone(),
+            claims: claims.to_vec(),
+            has_record_access: self.has_record_access,
+            prefix: self.prefix.clone(),
+        }
+    }
+
+    /// Separates the prefix from this backend, which then takes full keys.
+    ///
+    /// # Errors
+    /// Fails with `Invalid` if the backend belongs to a topic or blob bucket of a prefixed client.
+    pub(super) fn unprefixed(mut self) -> Result<(Self, Prefix)> {
+        if self.has_record_access {
+            self.check_unprefixed("topics and blobs")?;
+        }
+        let prefix = std::mem::take(&mut self.prefix);
+        Ok((self, prefix))
+    }
+
+    fn check_unprefixed(&self, what: &str) -> Result<()> {
+        if self.prefix.is_set() {
+            let message = format!("{what} are outside a prefixed client's keys; use the client that it was made from");
+            return Err(Error::not_applied(ErrorKind::Invalid, message));
+        }
+        Ok(())
     }
 
     pub(super) fn releases(&self) -> &Arc<Releases> {
@@ -305,6 +337,10 @@ impl Backend {
 
     /// Executes an operation. The operation may start before the returned future is first polled.
     pub(super) fn run(&self, operation: Operation, deadline: Option<Duration>) -> impl Future<Output = Result<Answer>> {
+        if self.prefix.is_set() {
+            return Either::Right(self.run_prefixed(operation, deadline));
+        }
+
         let unchecked =
             if self.has_record_access { Vec::new() } else { records::keys_to_check(operation.write_need()) };
         if !unchecked.is_empty() {
@@ -330,6 +366,26 @@ impl Backend {
             Box::pin(traced(span, name, outcome, self.run_in_store(operation, deadline)))
         };
         Either::Right(call)
+    }
+
+    /// Executes a single-key operation whose key is relative to the prefix.
+    fn run_prefixed(&self, mut operation: Operation, deadline: Option<Duration>) -> BoxFuture<'_, Result<Answer>> {
+        Box::pin(async move {
+            let (backend, prefix) = self.clone().unprefixed()?;
+            match &mut operation {
+                Operation::Get { key, .. } | Operation::Write(Write { key, .. }) => *key = prefix.full_key(key)?,
+                Operation::WaitDurable(_) => {}
+                Operation::Page { .. } | Operation::Transact(_) | Operation::AwaitMessages(_) => {
+                    return Err(Error::not_applied(ErrorKind::Internal, "the operation ignored the client's prefix"));
+                }
+            }
+
+            let mut answer = backend.run(operation, deadline).await.map_err(|error| prefix.strip_error(error))?;
+            if let Answer::Found(Some(found)) = &mut answer {
+                found.key = Key::new(prefix.strip(found.key.as_bytes().clone()))?;
+            }
+            Ok(answer)
+        })
     }
 
     /// Executes a write, unless one of `keys` is a record of a topic or blob.
@@ -365,16 +421,18 @@ impl Backend {
 
     /// Opens a snapshot of a key range, and returns a backend that reads from it.
     pub(super) async fn open_snapshot(self, range: KeyRange, deadline: Option<Duration>) -> Result<Self> {
-        let deadline = self.call_deadline(deadline);
-        let view = match &self.shared.store {
+        let (origin, prefix) = self.unprefixed()?;
+        let range = prefix.full_range(range)?;
+        let deadline = origin.call_deadline(deadline);
+        let view = match &origin.shared.store {
             Store::Local(store) => store.snapshot(&range)?,
             _ => {
-                let open = snapshot::open(self.cluster(deadline).await?, range.clone(), deadline);
+                let open = snapshot::open(origin.cluster(deadline).await?, range.clone(), deadline);
                 traced(span(|| "snapshot"), "snapshot", Outcome::NotApplied, open).await?
             }
         };
-        let settings = Settings { deadline: self.deadline(), ..Settings::default() };
-        Ok(Self::new(Store::Snapshot { view, range, origin: self }, settings))
+        let settings = Settings { deadline: origin.deadline(), ..Settings::default() };
+        Ok(Self { prefix, ..Self::new(Store::Snapshot { view, range, origin }, settings) })
     }
 
     /// Closes the snapshot that this backend reads from. Does nothing for other backends.
@@ -383,12 +441,15 @@ impl Backend {
         view.close().await
     }
 
-    /// Starts a watch. Returns its initial resume token and the feed of subsequent updates.
+    /// Starts a watch on a relative range. Returns its initial resume token and the feed of subsequent updates, which
+    /// have full keys.
     pub(super) async fn subscribe(
         &self,
         watch: Subscription,
         deadline: Option<Duration>,
     ) -> Result<(WatchToken, Feed)> {
+        let (_, prefix) = self.clone().unprefixed()?;
+        let watch = Subscription { range: prefix.full_range(watch.range)?, ..watch };
         match &self.shared.store {
             Store::Cluster(lazy) => {
                 let deadline = self.call_deadline(deadline);
@@ -425,9 +486,10 @@ impl Backend {
     /// Returns the cluster, discovering it first if necessary.
     ///
     /// # Errors
-    /// Fails with `Invalid` if the backend is not a cluster, for example an in-memory store. Otherwise, same as
-    /// [`Cluster::connect`].
+    /// Fails with `Invalid` if the backend has a prefix or is not a cluster, for example an in-memory store.
+    /// Otherwise, same as [`Cluster::connect`].
     pub(crate) async fn cluster(&self, deadline: Instant) -> Result<&Arc<Cluster>> {
+        self.check_unprefixed("calls about the whole cluster")?;
         match &self.shared.store {
             Store::Cluster(lazy) => Ok(&self.connected(lazy, deadline).await?.cluster),
             Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => {

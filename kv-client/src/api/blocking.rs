@@ -89,6 +89,11 @@ impl Client {
         self.runtime.handle.block_on(async { call(&self.client).await })
     }
 
+    /// Returns a client that sees only the keys that start with `prefix`. See [`AsyncClient::prefixed`].
+    pub fn prefixed(&self, prefix: impl AsRef<[u8]>) -> Result<Self> {
+        Ok(Self { client: self.client.prefixed(prefix)?, runtime: self.runtime.clone() })
+    }
+
     /// Converts any stream returned by the async client into a blocking iterator.
     pub fn iterate<S: Stream>(&self, stream: S) -> Iter<S> {
         Iter { stream: Box::pin(stream), runtime: self.runtime.clone() }

@@ -5,6 +5,7 @@
 
 use std::{borrow::Cow, fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use kv_core::{command::RejectedWrite, counter::IncrementError, error::Error as CoreError};
 
 use super::types::{Entry, Revision};
@@ -295,6 +296,12 @@ impl Error {
 
     pub(crate) fn with_key(mut self, key: &[u8]) -> Self {
         self.key = Some(key.into());
+        self
+    }
+
+    /// Replaces the error's key, if it has one.
+    pub(crate) fn map_key(mut self, map: impl FnOnce(&[u8]) -> Bytes) -> Self {
+        self.key = self.key.map(|key| map(&key)[..].into());
         self
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod key_path;
 pub(crate) mod keys;
 pub(crate) mod operation;
 pub(crate) mod partition;
+pub(crate) mod prefix;
 pub(crate) mod snapshot;
 pub(crate) mod step;
 pub(crate) mod types;

@@ -26,6 +26,7 @@ mod idle_subscribers;
 mod key_paths;
 mod newcomer;
 mod observing;
+mod prefixed;
 mod registrations;
 mod rejected_writes;
 mod routing;

@@ -109,6 +109,21 @@ class Client:
         client._addresses = addresses
         return client
 
+    def prefixed(self, prefix: Data) -> Self:
+        """Returns a client that sees only the keys that start with `prefix`, such as those of one tenant.
+
+        It prepends the prefix to the keys, ranges and lock names that you pass, and removes it from the keys in
+        results, events and errors. End the prefix with a separator, as in `tenant/7/`, or pass a `KeyPath`. A hash tag
+        in the prefix puts all keys in one shard. An empty prefix, or unbalanced or empty braces, raise `Invalid`.
+
+        The new client is cheap, because it shares this client's connections. It needs no closing: its locks and streams
+        end when you close them or this client.
+
+        Its topics and blobs raise `Invalid`, but a transaction can publish to a `Topic` from an unprefixed client. The
+        prefix is not a security boundary, because only the client applies it.
+        """
+        return self._of(self._native.prefixed(prefix), self._addresses)
+
     def connect(self, *, timeout: Time | None = None) -> Self:
         """Connects to the cluster now instead of on the first call, so that a wrong address is detected early.
 

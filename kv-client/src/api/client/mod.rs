@@ -78,6 +78,37 @@ impl Client {
         client
     }
 
+    /// Returns a client that sees only the keys that start with `prefix`, such as those of one tenant. It prepends the
+    /// prefix to the keys, ranges and lock names that you pass, and removes it from the keys in results, events and
+    /// [`Error::key`]. It is as cheap as a clone, and shares this client's connections, settings and caches.
+    ///
+    /// * End the prefix with a separator. Otherwise `tenant/7` includes the keys of `tenant/70`. To escape a name that a
+    ///   user chose, pass a [`KeyPath`](crate::KeyPath).
+    /// * A hash tag in the prefix overrides the tags of the keys, so all keys are then in one shard.
+    /// * The prefix counts towards the size limits of keys and transactions.
+    /// * Topics, blobs, backups and calls about the whole cluster fail with `Invalid`. A transaction can still publish to
+    ///   a topic from an unprefixed client, and can be fenced by any client's lock.
+    /// * [Partitions](Client::partitions) and watch tokens only work with a client that has the same prefix.
+    /// * **The prefix is not a security boundary**, because only the client applies it. Use permissions for that.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let tenant = client.prefixed("tenant/7/")?;
+    /// tenant.put("plan", "free").await?;
+    /// assert_eq!(tenant.scan(..).await?[0].key, "plan");
+    /// assert_eq!(client.scan(..).await?[0].key, "tenant/7/plan");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails with `Invalid` if the prefix is empty, is too long for any key, or has unbalanced or empty braces.
+    pub fn prefixed(&self, prefix: impl AsRef<[u8]>) -> Result<Self> {
+        let mut client = self.clone();
+        client.backend.prefix = self.backend.prefix.join(prefix.as_ref())?;
+        Ok(client)
+    }
+
     /// Reads a key. Returns `None` if the key doesn't exist.
     ///
     /// ```

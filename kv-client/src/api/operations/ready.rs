@@ -54,7 +54,10 @@ impl ReadyCheck {
         self
     }
 
-    async fn run(self) -> Result<()> {
+    async fn run(mut self) -> Result<()> {
+        let (backend, prefix) = self.backend.unprefixed()?;
+        self = Self { backend, prefix: prefix.add(&self.prefix), deadline: self.deadline };
+
         let deadline = self.backend.call_deadline(self.deadline);
         let keys = KeyRange::prefix(&self.prefix);
         keys.check()?;

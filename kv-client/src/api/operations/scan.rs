@@ -126,18 +126,22 @@ impl Scan {
     /// Returns the scan's entries as a stream. Entries are fetched about 1 MiB at a time at most, and only while the
     /// stream is being read.
     pub fn stream(self) -> Entries {
+        let prefix = self.backend.prefix.clone();
         let pages = self.begin().map_ok(|begun| stream::try_unfold(begun, RunningScan::next_page)).try_flatten_stream();
         let entries = pages.map_ok(|page| stream::iter(page).map(|found| Ok(found.into()))).try_flatten();
+        let entries = entries.map_ok(move |entry: KeyEntry| KeyEntry { key: prefix.strip(entry.key), ..entry });
         Entries { entries: entries.fuse().boxed() }
     }
 
-    async fn begin(self) -> Result<RunningScan> {
+    async fn begin(mut self) -> Result<RunningScan> {
         let mut range = self.keys.clone().checked()?;
         if let Some(after) = &self.after {
             range = range.behind(after, self.reverse);
             range.check()?;
         }
-        let scan = scan::Scan { range, reverse: self.reverse, keys_only: self.keys_only };
+        let (backend, prefix) = self.backend.unprefixed()?;
+        self.backend = backend;
+        let scan = scan::Scan { range: prefix.full_range(range)?, reverse: self.reverse, keys_only: self.keys_only };
         let merge =
             self.backend.with_map(self.deadline, |map| ScanMerger::new(scan, self.limit, map).within(self.arc)).await?;
         Ok(RunningScan { scan: self, merge, read_ahead_pages: 0 })
@@ -201,7 +205,11 @@ pub(super) async fn read_page(
 /// Splits a key range into partitions for a parallel scan, based on the client's shard map.
 pub(crate) async fn partitions(backend: &Backend, keys: Keys, deadline: Option<Duration>) -> Result<Vec<Partition>> {
     let range = keys.checked()?;
-    backend.with_map(deadline, |map| parallel::Partition::all(&range, map).into_iter().map(Partition).collect()).await
+    let full = backend.prefix.full_range(range.clone())?;
+    let partitions = backend.with_map(deadline, |map| parallel::Partition::all(&full, map)).await?;
+
+    // The full keys determine the arcs. The bounds stay relative, like the keys that `Partition::after` gets.
+    Ok(partitions.into_iter().map(|full| Partition(parallel::Partition { range: range.clone(), ..full })).collect())
 }
 
 impl IntoFuture for Scan {

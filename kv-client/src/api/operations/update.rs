@@ -106,7 +106,8 @@ impl<'a, E: From<Error>> Update<'a, E> {
     async fn run(self) -> Result<Option<Entry>, E> {
         let Self { backend, key, mut decide, deadline, expiry } = self;
         let mut contender = Contender::new(backend.key_queues(), deadline.unwrap_or(backend.deadline()), "the key");
-        let keys = slice::from_ref(&key);
+        let full_key = backend.prefix.add(&key);
+        let keys = slice::from_ref(&full_key);
         let mut entry_from_conflict = None;
 
         loop {

@@ -91,7 +91,7 @@ impl Watch {
         let subscription = Subscription { range, start, keys_only: self.keys_only };
         let (position, feed) = self.backend.subscribe(subscription, self.deadline).await?;
         Ok(Watching {
-            _backend: self.backend,
+            backend: self.backend,
             feed: feed.fuse().boxed(),
             position,
             events: VecDeque::new(),
@@ -170,8 +170,8 @@ impl From<watch::Event> for Event {
 /// unwatched keys rarely cause this. A node that just started only retains the changes since its last checkpoint.
 #[must_use = "the watch ends when it is dropped"]
 pub struct Watching {
-    /// Held so that the client's shard map keeps being refreshed while the watch runs.
-    _backend: Backend,
+    /// Has the prefix to remove from the keys, and keeps the client's shard map refreshed while the watch runs.
+    backend: Backend,
     feed: Feed,
     /// The resume token just after the last event yielded to the caller.
     position: watch::WatchToken,
@@ -200,7 +200,15 @@ impl Watching {
             Some(behind) => self.position = behind,
             None => self.position.pass(&event),
         }
-        Some(event.into())
+        let mut event = event.into();
+        if let Event::Put(KeyEntry { key, .. })
+        | Event::Exists(KeyEntry { key, .. })
+        | Event::Delete { key, .. }
+        | Event::Expired { key, .. } = &mut event
+        {
+            *key = self.backend.prefix.strip(std::mem::take(key));
+        }
+        Some(event)
     }
 }
 

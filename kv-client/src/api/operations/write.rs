@@ -84,7 +84,9 @@ impl<What> Change<What> {
     /// # Ok(()) }
     /// ```
     pub fn fence(mut self, guard: &LockGuard) -> Self {
-        let overwrites_lock = |write: &Write| write.action.value().is_some() && write.key.as_bytes() == guard.name();
+        let overwrites_lock = |write: &Write| {
+            write.action.value().is_some() && self.backend.prefix.add(write.key.as_bytes()) == guard.claim().name
+        };
         if self.write.as_ref().is_ok_and(overwrites_lock) {
             let message = format!("the put would overwrite its own lock {}; use another key", shown(guard.name()));
             self.write = Err(Error::not_applied(ErrorKind::Invalid, message));

@@ -88,7 +88,7 @@ impl Client {
     }
 
     pub(super) fn keys_below(&self, prefix: impl AsRef<[u8]>) -> Scan {
-        self.scan(Keys::prefix(prefix)).keys_only().consistency(Consistency::Linearizable)
+        self.with_record_access().scan(Keys::prefix(prefix)).keys_only().consistency(Consistency::Linearizable)
     }
 }
 

@@ -84,21 +84,31 @@ impl<'a, T> Count<'a, T> {
     }
 
     async fn run(mut self) -> Result<T> {
-        let range = self.keys.checked()?;
-        let grouping = self.grouping?;
-        let mut count = self.backend.with_map(self.deadline, |map| parallel::Count::new(&range, grouping, map)).await?;
+        let (backend, prefix) = self.backend.unprefixed()?;
+        let prefix_bytes = prefix.as_bytes().len();
+        let range = prefix.full_range(self.keys.checked()?)?;
+        let mut grouping = self.grouping?;
+        grouping.prefix_bytes += prefix_bytes;
+
+        let mut count = backend.with_map(self.deadline, |map| parallel::Count::new(&range, grouping, map)).await?;
         let mut pages = FuturesUnordered::new();
         loop {
             while pages.len() < CONCURRENT_REQUESTS_MAX
                 && let Some(request) = count.next_request()
             {
-                let page = read_page(&self.backend, request.clone(), self.consistency, self.deadline);
+                let page = read_page(&backend, request.clone(), self.consistency, self.deadline);
                 pages.push(page.map_ok(|page| (request, page)));
             }
-            let Some((request, page)) = pages.try_next().await? else { return Ok((self.finish)(count.finish())) };
+            let Some((request, page)) = pages.try_next().await? else { break };
             count.handle_page(request, page)?;
             (self.on_progress.0)(count.keys());
         }
+
+        let relative = count.finish().into_iter().map(|(group, mut totals)| {
+            totals.key_bytes = totals.key_bytes.saturating_sub(totals.keys.saturating_mul(prefix_bytes as u64));
+            (prefix.strip(group), totals)
+        });
+        Ok((self.finish)(relative.collect()))
     }
 }
 

@@ -56,7 +56,8 @@ impl<'a> DeletePrefix<'a> {
         Self { backend, prefix, allows_all_keys: false, on_progress: OnProgress::default() }
     }
 
-    /// Allows an empty prefix, which deletes every key in the cluster.
+    /// Allows an empty prefix, which deletes every key in the cluster, or all keys of a
+    /// [prefixed](crate::Client::prefixed) client.
     pub fn allow_all_keys(mut self) -> Self {
         self.allows_all_keys = true;
         self
@@ -74,8 +75,12 @@ impl<'a> DeletePrefix<'a> {
             return Err(Error::not_applied(ErrorKind::Invalid, refusal));
         }
 
-        let client = Client { backend: self.backend };
-        records::check_prefix(&client, &self.prefix).await?;
+        let (backend, client_prefix) = self.backend.unprefixed()?;
+        let prefix = client_prefix.add(&self.prefix);
+        let keys = Keys::prefix(&prefix).from(client_prefix.first_key());
+
+        let client = Client { backend };
+        records::check_prefix(&client, &prefix).await.map_err(|error| client_prefix.strip_error(error))?;
         let backend = &client.with_record_access().backend;
 
         // An in-memory store gets single deletes, so that an injected failure of deletes also applies to this call.
@@ -83,7 +88,7 @@ impl<'a> DeletePrefix<'a> {
 
         // Scanning by partition puts the keys of a batch in one shard, so its transaction needs no locks. Override the
         // client's default consistency, because a stale scan could miss keys written before this call.
-        let scans = scan::partitions(backend, Keys::prefix(&self.prefix), None).await?.into_iter().map(|partition| {
+        let scans = scan::partitions(backend, keys, None).await?.into_iter().map(|partition| {
             let scan = scan::Scan::of_partition(backend.clone(), &partition).consistency(Consistency::Linearizable);
             scan.keys_only().stream().try_chunks(TRANSACTION_KEYS_MAX).map_err(|failed| failed.1)
         });

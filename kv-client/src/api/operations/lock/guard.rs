@@ -56,10 +56,11 @@ impl LockGuard {
         self.claim.clone()
     }
 
-    /// Returns the lock's name, which is also its key.
+    /// Returns the lock's name, which is also its key. It doesn't include the prefix of a
+    /// [prefixed](crate::Client::prefixed) client.
     #[must_use]
     pub fn name(&self) -> &[u8] {
-        &self.claim.name
+        &self.claim.name[self.backend.prefix.as_bytes().len()..]
     }
 
     /// Returns the fencing token, which is the revision of the put that acquired the lock. Every later holder of the
@@ -138,11 +139,12 @@ impl Drop for LockGuard {
 
 /// Periodically renews a lock until it is lost.
 async fn keep_alive(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
+    let name = backend.prefix.strip(claim.name.clone());
     loop {
         sent.until(claim.ttl / 3).await;
         let Some(left) = claim.time_left() else { break };
         let now = Moment::now();
-        match Renew::new(backend.clone(), &claim.name, Some(claim.ttl)).if_revision(claim.token).deadline(left).await {
+        match Renew::new(backend.clone(), &name, Some(claim.ttl)).if_revision(claim.token).deadline(left).await {
             Ok(_) => {
                 sent = now;
                 claim.renew(sent);

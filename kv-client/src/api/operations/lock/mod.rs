@@ -242,7 +242,7 @@ impl Lock {
     }
 
     fn claim(&self, token: Revision, sent: Moment) -> Arc<Claim> {
-        Arc::new(Claim::new(self.name.clone(), self.value.clone(), self.ttl, token, sent))
+        Arc::new(Claim::new(self.backend.prefix.add(&self.name), self.value.clone(), self.ttl, token, sent))
     }
 
     fn already_held_error(&self, conflict: &Error) -> Error {

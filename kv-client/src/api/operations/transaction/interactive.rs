@@ -40,6 +40,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome},
         operation::key_of,
         poison::lock,
+        prefix::Prefix,
         step::Step,
         types::{Consistency, Entry, Revision},
         value::IntoValue,
@@ -107,7 +108,8 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     /// # Errors
     /// Same as [`Client::transaction`](crate::Client::transaction).
     pub async fn with_commit(self) -> Result<(T, Commit), E> {
-        let Self { backend, mut body, deadline, is_nested } = self;
+        let Self { backend: reader, mut body, deadline, is_nested } = self;
+        let (backend, prefix) = reader.clone().unprefixed()?;
         let mut contender = contender(&backend, deadline);
         if is_nested {
             contender.bypass_queues();
@@ -115,10 +117,12 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
 
         loop {
             let state = Arc::new(Mutex::new(TxnState::default()));
-            let txn = Txn { backend: backend.clone(), deadline: contender.budget.deadline, state: state.clone() };
+            let txn = Txn { backend: reader.clone(), deadline: contender.budget.deadline, state: state.clone() };
             let result = in_closure(async { body(txn).await }).await;
             let commit = std::mem::take(&mut *lock(&state)).into_commit(result.is_ok());
-            let Some(commit) = commit else { return Ok((result?, Commit::default())) };
+            let Some(commit) = commit.map(|commit| commit.within(&prefix)) else {
+                return Ok((result?, Commit::default()));
+            };
 
             if !commit.is_read_only() && !contender.budget.has_time_to_write_after(Duration::ZERO) {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
@@ -126,12 +130,12 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             }
             let keys = commit.read_modify_write_keys();
             let delay = match try_commit(&commit, &keys, &backend, &mut contender).await {
-                Ok(ControlFlow::Break(committed)) => return Ok((result?, Commit::of(&commit, committed))),
+                Ok(ControlFlow::Break(committed)) => return Ok((result?, Commit::of(&commit, committed, &prefix))),
                 Ok(ControlFlow::Continue(delay)) => delay,
                 Err(error) if is_write_conflict(&error, &commit) => contender.after_conflict(&keys, error.key()),
                 // Don't return the closure's own error either: its reads weren't validated, so they may be
                 // inconsistent.
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(prefix.strip_error(error).into()),
             };
 
             // The result may own a resource, such as a lock guard, that the calls ahead need.
@@ -152,10 +156,10 @@ pub struct Commit {
 }
 
 impl Commit {
-    fn of(transaction: &Transaction, Committed { revisions, published, .. }: Committed) -> Self {
+    fn of(transaction: &Transaction, Committed { revisions, published, .. }: Committed, prefix: &Prefix) -> Self {
         let written = transaction.steps.mutations.iter().map(|mutation| &mutation.key);
         let keys = written.chain(transaction.steps.increments.iter().map(|increment| &increment.key));
-        Self { revisions: keys.map(|key| key.as_bytes().clone()).zip(revisions).collect(), published }
+        Self { revisions: keys.map(|key| prefix.strip(key.as_bytes().clone())).zip(revisions).collect(), published }
     }
 
     /// Returns the revision at which the transaction wrote `key`, or `None` if it didn't write that key.

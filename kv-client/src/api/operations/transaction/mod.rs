@@ -32,6 +32,7 @@ use crate::{
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
         operation::{Answer, Operation, unexpected_answer},
+        prefix::Prefix,
         step::Step,
         types::{Entry, Revision},
         value::IntoValue,
@@ -78,7 +79,7 @@ use crate::{
 pub struct Transaction {
     steps: command::Transaction,
     /// The positions in `steps.requirements` of the preconditions that `fence` added. Each one checks that a
-    /// distributed lock is still held.
+    /// distributed lock is still held, and has the lock's full key, since the guard may be from a different client.
     fences: Vec<usize>,
     claims: Vec<Arc<Claim>>,
     topic: Option<Arc<dyn TopicStep>>,
@@ -120,7 +121,7 @@ impl Transaction {
     pub fn fence(mut self, guard: &LockGuard) -> Self {
         self.fences.push(self.steps.requirements.len());
         self.claims.push(guard.claim());
-        self.require(guard.name(), guard.token())
+        self.require(&guard.claim().name, guard.token())
     }
 
     /// Reads `key` as it was before the transaction's writes. The result is returned in [`Committed::reads`].
@@ -232,6 +233,24 @@ impl Transaction {
             Ok(step) => self.topic = Some(Arc::new(step)),
             Err(error) => self.invalid = self.invalid.or(Some(error)),
         }
+        self
+    }
+
+    /// Converts the transaction's relative keys to full ones.
+    fn within(mut self, prefix: &Prefix) -> Self {
+        if !prefix.is_set() {
+            return self;
+        }
+
+        let command::Transaction { requirements, reads, mutations, increments, topic: _, session: _ } = &mut self.steps;
+        let required = requirements.iter_mut().enumerate().filter(|(at, _)| !self.fences.contains(at));
+        let converted = required
+            .map(|(_, (key, _))| key)
+            .chain(reads)
+            .chain(mutations.iter_mut().map(|mutation| &mut mutation.key))
+            .chain(increments.iter_mut().map(|increment| &mut increment.key))
+            .try_for_each(|key| prefix.full_key(key).map(|full| *key = full));
+        self.invalid = self.invalid.map(|error| error.map_key(|key| prefix.add(key))).or(converted.err());
         self
     }
 
@@ -467,7 +486,12 @@ impl IntoFuture for Transact {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.transaction.run(&self.backend, &mut contender(&self.backend, self.deadline)).await })
+        Box::pin(async move {
+            let (backend, prefix) = self.backend.unprefixed()?;
+            let transaction = self.transaction.within(&prefix);
+            let committed = transaction.run(&backend, &mut contender(&backend, self.deadline)).await;
+            committed.map_err(|error| prefix.strip_error(error))
+        })
     }
 }
 
