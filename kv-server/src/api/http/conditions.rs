@@ -49,10 +49,14 @@ impl Condition {
             ([], []) => Ok(Self::Always),
             ([], ["*"]) => Ok(Self::Absent),
             ([], tags) => {
-                let revisions = tags.iter().map(|tag| revision(tag));
-                revisions.collect::<Option<_>>().map(Self::NotAt).ok_or_else(|| {
-                    Error::invalid("If-None-Match takes * or ETags: revisions in double quotes, such as \"17\"")
-                })
+                // Splitting at commas also splits an ETag that contains one, so a part may have only one of its quotes.
+                if !tags.iter().all(|tag| tag.contains('"')) {
+                    return Err(Error::invalid(
+                        "If-None-Match takes * or ETags: revisions in double quotes, such as \"17\"",
+                    ));
+                }
+                // An ETag that isn't a revision, such as one that a proxy changed, never matches.
+                Ok(Self::NotAt(tags.iter().filter_map(|tag| revision(tag)).collect()))
             }
             (["*"], []) => Ok(Self::Present),
             (tags, []) => revision(tags[0]).filter(|_| tags.len() == 1).map(Self::At).ok_or_else(|| {
@@ -71,6 +75,11 @@ impl Condition {
             Self::Absent => revision == 0,
             Self::NotAt(known) => !known.contains(&revision),
         }
+    }
+
+    /// Returns whether a long poll can use the condition. If none of its ETags is a revision, it would never wait.
+    pub(super) fn can_await_change(&self) -> bool {
+        matches!(self, Self::Absent) || matches!(self, Self::NotAt(known) if !known.is_empty())
     }
 
     /// Returns the revision that the key must have for a write to succeed, or `None` if the write is unconditional.

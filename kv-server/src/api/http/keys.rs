@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use axum::{
-    http::{StatusCode, header},
+    http::{Method, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -53,11 +53,9 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
         }),
         None => read(&call, &request).await,
         Some(_) if with_ttl => Err(Error::invalid("the request has both `wait` and `with_ttl`; leave one out")),
-        Some(_) if matches!(condition, Condition::Always | Condition::At(_) | Condition::Present) => {
-            Err(Error::invalid(
-                "`wait` needs If-None-Match with the ETag that you have, or with \"0\" if the key is absent",
-            ))
-        }
+        Some(_) if !condition.can_await_change() => Err(Error::invalid(
+            "`wait` needs If-None-Match with the ETag that you have, or with \"0\" if the key is absent",
+        )),
         Some(_) if !is_linearizable => Err(Error::invalid("`wait` reads linearizably; leave `consistency` out")),
         Some(wait) => read_when_condition_holds(&call, &request, &condition, Instant::now() + wait).await,
     };
@@ -71,7 +69,11 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
             Ok((age, ttl, etag(revision), [(header::CONTENT_TYPE, "application/octet-stream")], value).into_response())
         }
         Condition::At(_) => Err(Error::conflict(Revision(revision)).into()),
-        _ => Ok((StatusCode::NOT_MODIFIED, age, ttl, etag(revision), ()).into_response()),
+        _ => {
+            // The response to HEAD always gets a length. RFC 9110 allows only that of the value.
+            let length = (call.head.method == Method::HEAD).then(|| [(header::CONTENT_LENGTH, value.len())]);
+            Ok((StatusCode::NOT_MODIFIED, age, ttl, length, etag(revision), ()).into_response())
+        }
     }
 }
 

@@ -157,6 +157,13 @@ async fn a_write_happens_only_if_its_condition_holds() {
         assert_eq!(reply.header("etag"), Some(tag));
     }
 
+    assert_eq!(create.begin("HEAD /v1/keys/k", "").await.head().await.expect(304).header("content-length"), Some("1"));
+    let foreign = caller.with(&format!("if-none-match: \"{revision}-gzip\", W/\"a,b\""));
+    assert_eq!(foreign.ask("GET /v1/keys/k").await.expect(200).text(), "1");
+    foreign.ask("GET /v1/keys/k?wait=1s").await.assert_refused(400, "the ETag that you have");
+    foreign.ask("PUT /v1/keys/k").await.assert_refused(400, "only with *");
+    caller.with("if-none-match: 1").ask("GET /v1/keys/k").await.assert_refused(400, "double quotes");
+
     let at_first = caller.with(&format!("if-match: {tag}"));
     let second = at_first.send("PUT /v1/keys/k", "3").await.expect(200);
     for request in ["PUT /v1/keys/k", "PUT /v1/keys/k?ttl=1h", "DELETE /v1/keys/k", "GET /v1/keys/k"] {
