@@ -1,4 +1,5 @@
 # Three nodes on one machine, for development: no TLS and no users. docs/deployment.md says how to build the image.
+# After the first `up`, create the cluster with `docker compose exec kv1 kv init`.
 name: kv
 
 x-node: &node

@@ -10,7 +10,11 @@ imagePullSecrets: []
 replicas: 3
 # Members in each pod. Give each 1.5 to 2 CPUs, and 2Gi.
 members: 1
-# After the first start, the id from `kv status`. Emptied nodes then never found a new cluster.
+# `helm install` runs `kv init` in a job, unless `clusterId` is set or an earlier release has left its volumes.
+# A rollback to revision 1 runs that job again.
+# Set false with Argo CD and `helm template`, for which every sync is an installation, and run `kv init` yourself.
+init: true
+# Optional: the id from `kv status`. The nodes then belong to no other cluster.
 clusterId: ""
 clusterDomain: cluster.local
 # true listens on IPv6 as well as IPv4. The machines' kernels must have IPv6.
@@ -22,7 +26,7 @@ tls:
   enabled: true
   # Names `kv-node`, the service, and *.RELEASE-nodes.NAMESPACE.svc.CLUSTER_DOMAIN.
   nodeSecret: kv-node
-  # The user of `kv` inside the nodes' pods, and of restores. The check before a stop needs at least the right --monitor.
+  # The user of `kv` inside the nodes' pods, and of the jobs that create and restore the cluster: an administrator.
   adminSecret: kv-admin
   # A user with the right --backup.
   backupSecret: kv-backup
@@ -96,6 +100,7 @@ backup:
     annotations: {}
   # Workload identity on Azure also needs {azure.workload.identity/use: "true"}.
   podLabels: {}
+  # Also for the job that runs `kv init`.
   resources:
     requests: {cpu: 100m, memory: 512Mi}
     limits: {memory: 512Mi}

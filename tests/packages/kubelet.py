@@ -78,7 +78,7 @@ class Pod:
     def create(self) -> None:
         memory = self.container["resources"]["limits"]["memory"].removesuffix("i")
         words = [f"--env={name}={value}" for name, value in self.environment().items()]
-        for mount in self.container["volumeMounts"]:
+        for mount in self.container.get("volumeMounts", []):
             mode = "ro" if mount.get("readOnly") else "rw"
             words += ["--volume", f"{self.volume(mount)}:{mount['mountPath']}:{mode}"]
         words += [self.container["image"], *self.container["command"]]
@@ -141,7 +141,10 @@ class Pod:
         while not self.deleted.wait(10 * len(self.exit_codes)):
             with background(f"podman start --attach {self.name} &>> {self.name}.log") as process:
                 if self.spec["restartPolicy"] == "Never":
-                    self.report(ready=False, exit_code=process.wait(300))
+                    while process.poll() is None and not self.deleted.wait(0.5):
+                        pass
+                    if not self.deleted.is_set():
+                        self.report(ready=False, exit_code=process.returncode)
                     return
                 self.watch(process)
                 if ending.is_set():
@@ -178,15 +181,17 @@ def supervise(pods: list[Pod], ending: Event, ipv6: bool) -> None:
                 for found in api(f"{CORE}/pods?fieldSelector=spec.nodeName!=")["items"]:
                     uid = found["metadata"]["uid"]
                     if uid not in lives:
-                        pods.append(Pod(found, 100 + len(pods), ipv6))
-                        lives[uid] = pods[-1], threads.submit(pods[-1].live, ending)
+                        pod = Pod(found, 100 + len(lives), ipv6)
+                        lives[uid] = pod, threads.submit(pod.live, ending)
+                        if pod.metadata["labels"].get("app.kubernetes.io/component") == "node":
+                            pods.append(pod)
                     if "deletionTimestamp" in found["metadata"]:
                         lives[uid][0].deleted.set()
                 records.append(dns_records())
                 names.write_text(records.pop(0))
                 dns.send_signal(signal.SIGHUP)
         finally:
-            for pod in pods:
+            for pod, _ in lives.values():
                 pod.deleted.set()
     for _, life in lives.values():
         life.result()
@@ -194,7 +199,7 @@ def supervise(pods: list[Pod], ending: Event, ipv6: bool) -> None:
 
 @contextmanager
 def kubelet(ipv6: bool = False) -> Iterator[list[Pod]]:
-    """Yields the growing list of all pods that have run. Raises their failures when the block ends.
+    """Yields the growing list of the nodes' pods. Raises the failures of all pods when the block ends.
 
     With `ipv6`, names and probes lead only to IPv6 addresses. Pods still ask the name server by IPv4.
     """

@@ -14,6 +14,7 @@ from control_plane import CORE, Json, api, api_server, control_plane
 from kubelet import NETWORK, Pod, kubelet
 from shell import IMAGE, PACKAGES, attempt, documented, run, succeeds, until
 
+NODES = "-l app.kubernetes.io/component=node"
 VARIANTS = [
     "replicas=3",
     "tls.enabled=false,onePerMachine=false,backup.url=s3://bucket/kv,backup.envSecret=s3,backup.options={--keep,3}",
@@ -40,12 +41,12 @@ def test_helm_and_the_api_server_accept_each_variant() -> None:
     assert "at least 3" in attempt("helm template packaging/chart --set image=kv,replicas=2").stderr
 
 
-def follow(heading: str, cluster: str = "", values: str = "") -> None:
+def follow(heading: str, values: str = "") -> None:
     for _, command in documented(heading):
         command = command.replace("image=$IMAGE", f"image=$IMAGE{values}")
         # These two commands need a real kubelet.
         command = command.replace("kubectl logs -f", "kubectl wait --for condition=complete --timeout 1m")
-        run(f"IMAGE={IMAGE} ID={cluster}; " + re.sub(r"kubectl exec (\S+) --", r"podman exec \1", command))
+        run(f"IMAGE={IMAGE}; " + re.sub(r"kubectl exec (\S+) --", r"podman exec \1", command))
 
 
 def kv(arguments: str) -> str:
@@ -80,8 +81,8 @@ def application() -> Iterator[None]:
     print(report["operations"], "calls; latency of puts in µs:", report["put"]["latency_micros"])
 
 
-def rolling_restart(pods: list[Pod], cluster: str) -> None:
-    follow("Change settings", cluster)
+def rolling_restart(pods: list[Pod]) -> None:
+    follow("Change settings")
     assert len(pods) == 6
     for pod in pods[:3]:
         assert (pod.hook_exit_code, pod.exit_codes) == (0, [0]), pod.name
@@ -138,13 +139,13 @@ def test_volumes_grow_without_a_restart() -> None:
         run(f"helm install kv packaging/chart --set image={IMAGE},storage.className=growing")
         until("the claims are bound", lambda: field("pvc", "phase") == ["Bound"] * 3)
         until("the pods exist", lambda: field("statefulset kv", "updatedReplicas") == ["3"])
-        pods = field("pods", "metadata.uid")
+        pods = field(f"pods {NODES}", "metadata.uid")
 
         follow("Grow the volumes")
         assert field("pvc", "requests.storage") == ["40Gi"] * 3
         assert field("statefulset kv", "requests.storage") == ["40Gi"]
         until("the pods are adopted and up to date", lambda: field("statefulset kv", "updatedReplicas") == ["3"])
-        assert field("pods", "metadata.uid") == pods
+        assert field(f"pods {NODES}", "metadata.uid") == pods
         assert "Forbidden" in attempt("helm rollback kv").stderr
 
 
@@ -169,7 +170,7 @@ def test_the_manual_clears_values_that_an_upgrade_reuses() -> None:
     upgrade = "helm upgrade kv packaging/chart --reuse-values"
     (clear_options,) = (command for _, command in documented("Restore with a job") if command.startswith(upgrade))
     with api_server():
-        run(f"helm install kv packaging/chart --set image={IMAGE},backup.url=s3://bucket/kv")
+        run(f"helm install kv packaging/chart --set image={IMAGE},backup.url=s3://bucket/kv,init=false")
         plain = run("helm get manifest kv")
         run(f"{upgrade} --set 'clusterId=5d1c,backup.restoreOptions={{--at,5d1c}}'")
         assert run("helm get manifest kv").count("5d1c") == 2
@@ -189,11 +190,12 @@ def test_a_failed_backup_is_retried_unless_its_options_are_wrong() -> None:
     with control_plane(), kubelet():
         claim_backups()
         # No node can be scheduled.
-        run(f"helm install kv packaging/chart --set {values},resources.requests.cpu=100")
+        run(f"helm install kv packaging/chart --set {values},resources.requests.cpu=100,init=false")
         run("kubectl create job early --from cronjob/kv-backup")
         until("the backup has failed twice", lambda: failed_pods("early") >= 2)
         run("helm upgrade kv packaging/chart --reuse-values --set resources.requests.cpu=1")
-        run("kubectl delete pod -l app.kubernetes.io/component=node")
+        run(f"kubectl delete pod {NODES}")
+        until("the cluster is created", lambda: succeeds("podman exec kv-0 kv init"))
         run("kubectl wait --for condition=complete --timeout 4m job/early")
 
         run("helm upgrade kv packaging/chart --reuse-values --set 'backup.options={--kep,7}'")
@@ -250,11 +252,34 @@ def test_a_cluster_on_ipv6_is_scraped_with_tls() -> None:
             assert "\nkv_ready 1\n" in scrape(pod, endpoint)
 
 
-def test_a_cluster_starts_without_tls() -> None:
+def waits_for_init(pod: str) -> bool:
+    status = attempt(f"podman exec {pod} kv status")
+    return "waiting for `kv init`" in status.stdout + status.stderr
+
+
+def test_only_the_first_installation_creates_a_cluster() -> None:
     run(f"podman build -t {IMAGE} {PACKAGES}/image")
-    with control_plane(), kubelet():
-        run(f"helm install kv packaging/chart --set image={IMAGE},tls.enabled=false --wait")
+    install = f"helm install kv packaging/chart --set image={IMAGE},tls.enabled=false"
+    install += ",stop.waitSeconds=1,stop.delaySeconds=0"
+    with control_plane("garbagecollector"), kubelet():
+        assert "kv init" not in run(f"{install} --wait --wait-for-jobs")
         assert len(members()) == 3
+        kv("put hello world")
+        run("helm upgrade kv packaging/chart --reuse-values")
+        assert run("kubectl get jobs -o name") == ""
+
+        # The claims outlive the release, and then lose their data.
+        run("helm uninstall kv")
+        until("the pods are gone", lambda: run("kubectl get pods -o name") == "")
+        run("rm -r volume*/data")
+        notes = run(install)
+        assert run("kubectl get jobs -o name") == ""
+        until("the nodes wait", lambda: all(waits_for_init(f"kv-{number}") for number in range(3)))
+
+        (command,) = re.findall(r"kubectl exec -n default kv-0 -- kv (.+)", notes)
+        kv(command)
+        assert len(members()) == 3
+        assert kv("scan") == ""
 
 
 def test_the_life_of_a_cluster() -> None:
@@ -262,14 +287,13 @@ def test_the_life_of_a_cluster() -> None:
     with control_plane(), kubelet() as pods:
         follow("Install the chart")
         assert {node["zone"] for node in members().values()} == {"a", "b", "c"}
-        cluster = json.loads(kv("status -o json"))["cluster"]
         kv("bench --fill --prefix kept/ --keys 2000 --count 1")
         kept = kv("scan kept/ -o raw | sha256sum")
         assert kv("scan kept/ -o json | wc -l") == "2000"
         until("the service has its name", lambda: succeeds("grep ' kv.default' names"))
 
         with application():
-            rolling_restart(pods, cluster)
+            rolling_restart(pods)
         with application():
             lost_volume(pods)
         with application():

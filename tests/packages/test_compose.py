@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from shell import IMAGE, PACKAGES, background, documented, run, succeeds, until
+from shell import IMAGE, PACKAGES, attempt, background, documented, run, succeeds, until
 
 SOCKET = Path("/run/podman.sock")
 COMPOSE = f"DOCKER_HOST=unix://{SOCKET} docker-compose"
@@ -35,6 +35,12 @@ def test_three_containers_serve_the_host_and_keep_their_data() -> None:
         assert run("podman inspect -f '{{.State.ExitCode}}' kv-kv2-1") == "0"
         assert not succeeds("podman healthcheck run kv-kv1-1")
 
-        run(f"{compose} down")
+        run(f"{compose} down; {compose} up -d; {KV} status --wait 60s")
+        assert run(f"{KV} scan key/ | wc -l") == "20"
         up()
         assert run(f"{KV} scan key/ | wc -l") == "20"
+
+        run(f"{compose} down --volumes; {compose} up -d")
+        emptied = attempt(f"{KV} status --wait 15s 2>&1")
+        assert emptied.returncode != 0
+        assert "waiting for `kv init`" in emptied.stdout

@@ -87,6 +87,17 @@ def test_numbers_keep_their_digits() -> None:
     assert f": {digits}" not in json.dumps(objects)
 
 
+def test_the_job_that_creates_the_cluster_is_only_part_of_a_new_installation() -> None:
+    job = render({"serviceAccount": {"name": "mine"}})["Job/kv-init"]
+    assert "helm.sh/hook" not in json.dumps(job)
+    assert pod(job)["spec"]["serviceAccountName"] == "mine"
+    assert "app.kubernetes.io/component" not in pod(job)["metadata"]["labels"], "services would select it"
+
+    assert "Job/kv-init" not in render({"init": False})
+    assert "Job/kv-init" not in render({"clusterId": "5d1c"})
+    assert "kind: Job" not in run(f"helm template kv {CHART} --set image=kv --is-upgrade")
+
+
 def test_env_replaces_a_variable_of_the_chart() -> None:
     def entries(values: Json) -> list[Json]:
         return list(container(render({"clusterId": "5d1c", "ipv6": True} | values)["StatefulSet/kv"])["env"])

@@ -23,6 +23,20 @@ app.kubernetes.io/component: node
 {{- if .Values.tls.enabled }}?tls=/etc/kv/user/ca.crt&cert=/etc/kv/user/tls.crt&key=/etc/kv/user/tls.key{{ end }}
 {{- end }}
 
+{{/*
+Not empty if this release is to create a cluster. A cluster id, or volumes that an earlier release has left, show that one
+existed. If its data is gone, the nodes must not serve an empty cluster in its place.
+*/}}
+{{- define "kv.createsCluster" -}}
+{{- $creates := and .Release.IsInstall .Values.init (not .Values.clusterId) }}
+{{- range until 3 }}
+  {{- if $creates }}
+    {{- $creates = not (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $.Release.Name .)) }}
+  {{- end }}
+{{- end }}
+{{- if $creates }}true{{ end }}
+{{- end }}
+
 {{/* The variables that the chart sets for a node, unless `env` overrides them. */}}
 {{- define "kv.nodeVariables" -}}
 {{- $host := printf "$(POD).%s" (include "kv.domain" .) }}

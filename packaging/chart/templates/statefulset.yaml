@@ -1,4 +1,4 @@
-{{- if lt (int .Values.replicas) 3 }}{{ fail "replicas must be at least 3: the first three pods found the cluster" }}{{ end }}
+{{- if lt (int .Values.replicas) 3 }}{{ fail "replicas must be at least 3: the first three pods are the cluster's initial nodes" }}{{ end }}
 {{- include "kv.checkReleaseName" . }}
 {{- /* Server-side apply, which Helm 4 uses, rejects a variable that is listed twice. */}}
 {{- $overridden := list }}
