@@ -16,7 +16,7 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{Cluster, json, until, words};
+use super::{Cluster, block_until, json, words};
 use crate::fake;
 
 /// Returns a file's mode, uid and gid.
@@ -71,10 +71,10 @@ fn a_killed_put_leaves_the_old_blob() {
     let before = cluster.ok("scan blobs/ --keys-only");
     let mut put = cluster.spawn("blob put b/x -", None);
     put.child.stdin.as_mut().unwrap().write_all(&vec![1; 600_000]).unwrap();
-    until(|| cluster.ok("scan blobs/b/c/ --keys-only").lines().count() == 2);
+    block_until(|| cluster.ok("scan blobs/b/c/ --keys-only").lines().count() == 2);
     drop(put);
     assert_eq!(cluster.ok("blob get b/x"), "old");
-    until(|| {
+    block_until(|| {
         // Expire the upload's lease immediately instead of waiting for it.
         cluster.delete_unchecked("blobs/b/t/");
         cluster.ok("blob gc b --grace 0") == "1\n"
@@ -158,7 +158,7 @@ fn a_signal_leaves_no_temporary_file() {
         let mut get = Command::new(env!("CARGO_BIN_EXE_kv"));
         get.env_clear().env("KV_ENDPOINTS", nodes.url()).env("KV_TIMEOUT", "60s").stderr(Stdio::piped());
         let get = get.args(["blob", "get", "b/x"]).arg(directory.path().join("copy")).spawn().unwrap();
-        until(|| files() == 1);
+        block_until(|| files() == 1);
 
         kill(Pid::from_raw(get.id().try_into().unwrap()), signal).unwrap();
         let ended = get.wait_with_output().unwrap();

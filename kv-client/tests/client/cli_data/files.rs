@@ -4,7 +4,7 @@ use std::{fs, io::Write, os::unix::ffi::OsStrExt};
 
 use nix::sys::signal::Signal;
 
-use crate::cli_data::{Cluster, json, until, words};
+use crate::cli_data::{Cluster, block_until, json, words};
 
 fn line(key: &str, value: impl std::fmt::Display) -> String {
     format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}\n")
@@ -103,7 +103,7 @@ fn an_import_that_is_stopped_names_its_next_line() {
         let mut import = cluster.spawn("import - --timeout 3s", None);
         import.child.stdin.as_mut().unwrap().write_all(line(key, 1).repeat(2).as_bytes()).unwrap();
         import.child.stdin.as_mut().unwrap().write_all(line(key, 2).as_bytes()).unwrap();
-        until(|| cluster.kv(&format!("get {key}")).out == "2");
+        block_until(|| cluster.kv(&format!("get {key}")).out == "2");
         import
     };
     let import = begin(&cluster, "a");

@@ -1,6 +1,6 @@
 //! Tests the `kv` commands `scan`, `count`, `del --prefix`, `ttl`, `incr` and `txn`.
 
-use crate::cli_data::{Cluster, json, until, words};
+use crate::cli_data::{Cluster, block_until, json, words};
 
 #[test]
 fn a_scan_lists_a_range_in_every_format() {
@@ -94,7 +94,7 @@ fn keys_expire_and_counters_count() {
     cluster.ok("put k v");
     assert_eq!(cluster.ok("ttl k"), "none\n");
     cluster.ok("ttl k --set 1ms");
-    until(|| cluster.kv("get k").code == 3);
+    block_until(|| cluster.kv("get k").code == 3);
     assert_eq!([cluster.kv("ttl k").code, cluster.kv("ttl k --set 1m").code], [3, 3]);
     cluster.kv("put k v --ttl 0").fails(2, "1 millisecond");
 

@@ -22,7 +22,7 @@ fn three_zones() -> Cluster {
 /// Runs `kv config set`, retrying until the cluster has reached a feature level that supports the setting.
 #[track_caller]
 fn set(cluster: &Cluster, name_and_value: &str) {
-    until(|| cluster.kv(&format!("config set {name_and_value}")).code == 0);
+    block_until(|| cluster.kv(&format!("config set {name_and_value}")).code == 0);
 }
 
 /// Returns the sorted node ids of the data shards' leaders. The meta shard is excluded because the leader settings
@@ -39,7 +39,7 @@ fn leaders_of(status: &Value) -> Vec<u64> {
 /// spread out otherwise.
 #[track_caller]
 fn until_settled(cluster: &Cluster, is_gathered: bool, holds: impl Fn(&[u64]) -> bool) {
-    until(|| {
+    block_until(|| {
         let ran = cluster.kv("status --wait 30s --settled -o json");
         if ran.code != 0 {
             return false;
@@ -58,7 +58,7 @@ fn gathered_leaders_end_on_one_node_and_the_status_names_the_mode() {
 
     set(&cluster, "leaders gathered");
     until_settled(&cluster, true, |leaders| leaders == [leaders[0]; 3]);
-    until(|| cluster.kv("status").out.contains("leaders gathered"));
+    block_until(|| cluster.kv("status").out.contains("leaders gathered"));
 
     set(&cluster, "leaders spread");
     until_settled(&cluster, false, |leaders| leaders == [1, 2, 3]);
@@ -75,7 +75,7 @@ fn an_unknown_leader_zone_is_refused_with_the_nearest_and_a_known_one_gets_all_l
 
     set(&cluster, "leader-zone west");
     until_settled(&cluster, false, |leaders| leaders == [2, 2, 2]);
-    until(|| listed().as_str() == Some("west"));
+    block_until(|| listed().as_str() == Some("west"));
 }
 
 #[test]

@@ -181,7 +181,7 @@ fn json(line: &str) -> serde_json::Value {
 }
 
 #[track_caller]
-fn until(mut holds: impl FnMut() -> bool) {
+fn block_until(mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < TIMEOUT, "it never came to be");

@@ -6,7 +6,7 @@ use super::*;
 fn a_setting_is_set_listed_and_unset_and_a_mistake_changes_nothing() {
     let cluster = Cluster::start();
     let listed = || json(&cluster.ok("config list -o json"));
-    until(|| cluster.kv("config set split-bytes 1073741824").code == 0);
+    block_until(|| cluster.kv("config set split-bytes 1073741824").code == 0);
     let before = listed();
     assert_eq!(before["split-bytes"], json(r#"{"value": "1GiB", "nodes": {"1": "1GiB"}}"#));
     cluster.kv("config set split-size 1GiB").fails(2, "the nearest is `split-bytes`");
@@ -28,7 +28,7 @@ fn the_doctors_exit_code_reflects_its_worst_finding() {
     let cluster = Cluster::start();
     let store = tempfile::tempdir().unwrap();
     let doctor = || cluster.kv("doctor --ignore no-failure-tolerated,file-limit,slow-syncs -o json");
-    until(|| doctor().code == 0);
+    block_until(|| doctor().code == 0);
     assert!(cluster.kv("doctor").out.contains("Add 2 nodes"));
     cluster.kv("doctor --ignore backups").fails(2, "similar value exists: 'backup'");
     cluster.ok("upgrade hold");
@@ -43,5 +43,5 @@ fn the_doctors_exit_code_reflects_its_worst_finding() {
         (10, Some("The last backup is 30 hours old"))
     );
     faults.fill_disk(true);
-    until(|| doctor().code == 11);
+    block_until(|| doctor().code == 11);
 }

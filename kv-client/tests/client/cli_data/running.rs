@@ -42,7 +42,7 @@ fn a_watch_resumes_after_its_token() {
 fn an_idle_watch_or_subscription_exits_with_its_reader() {
     use std::io::{BufRead, BufReader};
 
-    use crate::cli_data::{until, words};
+    use crate::cli_data::{block_until, words};
 
     let cluster = Cluster::start();
     cluster.ok("topic create t");
@@ -50,7 +50,7 @@ fn an_idle_watch_or_subscription_exits_with_its_reader() {
     for line in ["watch --key absent --initial", "subscribe t --from start"] {
         let mut child = cluster.command(&words(line)).spawn().unwrap();
         BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-        until(|| child.try_wait().unwrap().is_some());
+        block_until(|| child.try_wait().unwrap().is_some());
         assert_eq!(child.wait().unwrap().code(), Some(1), "{line}");
     }
 }

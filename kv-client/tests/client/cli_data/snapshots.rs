@@ -10,7 +10,7 @@ use std::{
 
 use nix::sys::signal::Signal;
 
-use crate::cli_data::{Cluster, Running, json, until, words};
+use crate::cli_data::{Cluster, Running, block_until, json, words};
 
 /// Starts a single-node cluster and fills it with more data than a scan prefetches.
 fn filled() -> Cluster {
@@ -38,7 +38,7 @@ fn stalled(cluster: &Cluster, line: &str) -> (Running, ChildStdout) {
 #[track_caller]
 fn until_open(cluster: &Cluster, snapshots: u32) {
     let began = Instant::now();
-    until(|| {
+    block_until(|| {
         let mut http = TcpStream::connect(cluster.nodes.addresses(1).unwrap().http.unwrap()).unwrap();
         http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
         let metrics = read_to_string(http).unwrap();
@@ -103,7 +103,7 @@ fn the_check_before_a_stop_names_an_export_and_the_export_names_the_stop() {
     assert!(!cluster.kv("node can-stop 1").err.contains("snapshot"));
 
     let (export, out) = stalled_export(&cluster);
-    until(|| cluster.kv("node can-stop 1").err.contains("stopping node 1 ends 1 open snapshot; an export"));
+    block_until(|| cluster.kv("node can-stop 1").err.contains("stopping node 1 ends 1 open snapshot; an export"));
     assert_eq!(json(&cluster.kv("node can-stop 1 -o json").out)["ends_snapshots"], 1);
 
     cluster.nodes.kill(1).unwrap();

@@ -6,7 +6,7 @@ use kv_client::VALUE_BYTES_MAX;
 use kv_server::testing::{self, TestCluster};
 use nix::sys::signal::Signal;
 
-use crate::cli_data::{Cluster, json, until, words};
+use crate::cli_data::{Cluster, block_until, json, words};
 
 /// Starts a cluster and creates a topic named `t` with the given command-line options.
 pub(super) fn with_topic(options: &str) -> Cluster {
@@ -210,7 +210,7 @@ fn a_running_command_extends_its_time_and_a_deleted_topic_ends_all_readers() {
     assert_eq!(readers.each_ref().map(|reader| reader.line()), ["job"; 3]);
     let record = || cluster.ok("get topics/t/{t/0}g/busy -o json");
     let before = record();
-    until(|| record() != before);
+    block_until(|| record() != before);
     cluster.ok("topic delete t --yes");
     for (code, err) in readers.map(|reader| reader.wait_for_exit()) {
         assert_eq!(code, 3, "{code} {err}");

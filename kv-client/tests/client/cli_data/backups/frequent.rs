@@ -12,12 +12,11 @@ use kv_server::testing::TestCluster;
 use nix::sys::signal::Signal;
 
 use super::{
-    Cluster,
+    Cluster, block_until,
     interrupted::{assert_exits_with, spawn_until_stalled},
     json,
     pruning::rewrite,
     s3::{Fault, S3, URL},
-    until,
 };
 use crate::cli_data::{Running, TIMEOUT, words};
 
@@ -28,7 +27,7 @@ fn log_of(running: &mut Running) -> impl Fn(&[&str]) + use<> {
     let (sender, lines) = mpsc::channel();
     thread::spawn(move || log.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     move |texts| {
-        until(|| {
+        block_until(|| {
             let line = lines.recv_timeout(TIMEOUT).expect("the command keeps running");
             texts.iter().any(|text| line.contains(text))
         });
@@ -97,7 +96,7 @@ fn periodic_backups_survive_a_cluster_outage() {
     cluster.nodes.kill(1).unwrap();
     cluster.nodes.restart(1).unwrap();
     cluster.ok("put price later");
-    until(|| cluster.kv(&format!("backup get {url} price")).out == "later");
+    block_until(|| cluster.kv(&format!("backup get {url} price")).out == "later");
 }
 
 #[test]
@@ -144,7 +143,7 @@ fn periodic_backups_survive_a_denial_after_a_success() {
 
     cluster.ok("put price later");
     cluster.ok("user rights timer --backup");
-    until(|| cluster.kv(&format!("backup get {url} price")).out == "later");
+    block_until(|| cluster.kv(&format!("backup get {url} price")).out == "later");
 }
 
 #[test]
@@ -156,12 +155,12 @@ fn periodic_backups_survive_an_encrypted_backup_in_the_store() {
     series.line();
 
     let encrypted = format!("backup {url} --encrypt-to {}", cluster.identity("identity").1);
-    until(|| cluster.kv(&encrypted).code == 0);
+    block_until(|| cluster.kv(&encrypted).code == 0);
     wait_for(&["tries again"]);
 
-    until(|| cluster.kv(&format!("backup {url} --no-encryption")).code == 0);
+    block_until(|| cluster.kv(&format!("backup {url} --no-encryption")).code == 0);
     cluster.ok("put price later");
-    until(|| cluster.kv(&format!("backup get {url} price")).out == "later");
+    block_until(|| cluster.kv(&format!("backup get {url} price")).out == "later");
 }
 
 #[test]
@@ -187,7 +186,7 @@ fn periodic_backups_survive_a_full_disk_under_their_output() {
     let child = command.stdout(full()).stderr(full()).spawn().unwrap();
     let mut series = Running { child, lines: mpsc::channel().1 };
 
-    until(|| {
+    block_until(|| {
         assert_eq!(series.child.try_wait().unwrap(), None);
         cluster.kv(&format!("backup list {url}")).out.lines().count() >= 3
     });

@@ -14,12 +14,12 @@ use nix::sys::signal::Signal;
 use tonic::transport::Endpoint;
 
 use super::s3::{Fault, S3, URL};
-use crate::cli_data::{Cluster, Running, json, until};
+use crate::cli_data::{Cluster, Running, block_until, json};
 
 pub(super) fn spawn_until_stalled(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usize) -> Running {
     s3.inject_fault(request, after, Fault::Hang);
     let running = cluster.spawn(&format!("{command} {URL}"), None);
-    until(|| s3.has_faulted());
+    block_until(|| s3.has_faulted());
     running
 }
 
@@ -123,19 +123,19 @@ fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
 fn an_interrupted_restore_blocks_clients_and_resumes_after_a_split_and_a_restart() {
     let s3 = S3::start();
     let (content, mut new) = half_restored(&s3);
-    until(|| new.kv("shard split 3").code == 0);
+    block_until(|| new.kv("shard split 3").code == 0);
     new.nodes.kill(1).unwrap();
     new.nodes.restart(1).unwrap();
-    until(|| new.kv("status").out.contains("no key is served until backup"));
+    block_until(|| new.kv("status").out.contains("no key is served until backup"));
     // The split may still be in progress, in which case `status` first reports that the new shard has no leader.
-    until(|| {
+    block_until(|| {
         let ran = new.kv("status --wait 0");
         assert_eq!(ran.code, 6, "{ran:?}");
         ran.err.contains("the cluster was still closed")
     });
     assert!(new.kv("doctor").out.contains("is restored [restore]"));
     for line in ["get key-1", "get key-2 --consistency stale", "put key-3 early", "export"] {
-        until(|| {
+        block_until(|| {
             let ran = new.kv(&format!("{line} --timeout 300ms"));
             assert_ne!(ran.code, 0, "{ran:?}");
             ran.err.contains("a restore is under way")
@@ -156,7 +156,7 @@ fn a_restore_resumes_a_shard_that_later_shards_have_overtaken() {
 
     // The first data shard hangs while the last one is being read.
     let restore = spawn_until_stalled(&s3, &new, "restore", &lookup_of_shard(&s3, 1), 1);
-    until(|| s3.requests(&lookup_of_shard(&s3, 3)) == 2);
+    block_until(|| s3.requests(&lookup_of_shard(&s3, 3)) == 2);
     restore.signal(Signal::SIGTERM);
     assert_exits_with(restore, 1, "The same command goes on with it");
 
@@ -201,7 +201,7 @@ fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
     job.args([env!("CARGO_BIN_EXE_kv"), "restore", URL, "--prefix=", "--yes", "--endpoints", &cluster.nodes.url()]);
     let child = job.envs(cluster.variables.clone()).spawn().unwrap();
     let mut job = Running { child, lines: std::sync::mpsc::channel().1 };
-    until(|| s3.has_faulted());
+    block_until(|| s3.has_faulted());
 
     let parent = format!("PPid:\t{}\n", job.child.id());
     let is_first = |process: &std::fs::DirEntry| {
@@ -210,7 +210,7 @@ fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
     let first = std::fs::read_dir("/proc").unwrap().flatten().find(is_first).unwrap().file_name();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(first.to_str().unwrap().parse().unwrap()), Signal::SIGTERM)
         .unwrap();
-    until(|| job.child.try_wait().unwrap().is_some());
+    block_until(|| job.child.try_wait().unwrap().is_some());
     assert_eq!(job.child.wait().unwrap().code(), Some(143));
     assert_eq!(cluster.ok("get order"), "new");
 }
@@ -251,7 +251,7 @@ fn a_resumed_restore_gives_all_keys_of_a_topic_the_same_id() {
     let s3 = S3::start();
     let old = s3.serve(Cluster::start());
     let new = s3.serve(Cluster::start());
-    until(|| old.kv("topic create jobs --partitions 16").code == 0);
+    block_until(|| old.kv("topic create jobs --partitions 16").code == 0);
     old.ok(&format!("backup {URL}"));
 
     let restore = spawn_until_stalled(&s3, &new, "restore --jobs 1", &lookup_of_shard(&s3, 3), 1);
@@ -274,7 +274,7 @@ fn a_resumed_restore_gives_all_keys_of_a_topic_the_same_id() {
 fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
     let cluster = Cluster::start();
     (0..2).for_each(|progress| record_restore(&cluster, 1, RestoreProgress { number: 1, backup: 7, progress }));
-    until(|| cluster.kv("export --no-snapshot --timeout 300ms").err.contains("kv restore --cancel"));
+    block_until(|| cluster.kv("export --no-snapshot --timeout 300ms").err.contains("kv restore --cancel"));
     assert_ne!(cluster.kv("export --timeout 300ms").code, 0);
     cluster.kv("status --wait 0").fails(6, "kv restore --cancel");
     assert!(cluster.ok("restore --cancel").contains("is cancelled"));
@@ -289,7 +289,7 @@ fn record_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
     let address = cluster.nodes.url().replace("kv://", "http://");
     let request = NoteRestoreRequest { shard, restore: Some(restore), floor: 0 };
     let channel = runtime.block_on(Endpoint::from_shared(address).unwrap().connect()).unwrap();
-    until(|| runtime.block_on(BackupClient::new(channel.clone()).note_restore(request)).is_ok());
+    block_until(|| runtime.block_on(BackupClient::new(channel.clone()).note_restore(request)).is_ok());
 }
 
 #[test]

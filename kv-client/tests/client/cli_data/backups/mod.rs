@@ -25,7 +25,7 @@ use std::{
 use age::secrecy::ExposeSecret;
 use kv_server::testing::TestCluster;
 
-use super::{Cluster, json, until};
+use super::{Cluster, block_until, json};
 
 /// Alphabet for random test values that should not compress. None of the characters needs escaping. Letters and digits
 /// alone would not do: they compress by about 25%, which is right at a node's threshold for storing a block compressed.
@@ -216,7 +216,7 @@ fn an_encrypted_backup_with_a_large_file_needs_its_key() {
 #[ignore = "slow"]
 fn a_backup_right_after_a_split_has_each_key_once() {
     let (cluster, url) = backed_up();
-    until(|| cluster.kv("shard split 1").code == 0);
+    block_until(|| cluster.kv("shard split 1").code == 0);
     cluster.ok("del --prefix key-1 --yes");
     cluster.ok(&format!("backup {url}"));
     let new = Cluster::start();

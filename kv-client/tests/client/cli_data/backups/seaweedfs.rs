@@ -13,7 +13,7 @@ use super::{
     s3::{URL, variables},
     undo::Mistake,
 };
-use crate::cli_data::{Cluster, Running, json, until};
+use crate::cli_data::{Cluster, Running, block_until, json};
 
 #[test]
 #[ignore = "needs `weed` of SeaweedFS on the PATH"]
@@ -40,7 +40,7 @@ fn a_backup_goes_to_seaweedfs_in_parts_and_comes_back() {
     let _weed = Running { child, lines: mpsc::channel().1 };
     old.variables = variables(ports[0]);
     new.variables = variables(ports[0]);
-    until(|| old.kv(&format!("backup {URL}")).code == 0);
+    block_until(|| old.kv(&format!("backup {URL}")).code == 0);
 
     old.fill(24, 1 << 20);
     old.ok(&format!("backup {URL}"));

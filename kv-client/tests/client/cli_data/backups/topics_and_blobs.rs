@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, io::Write};
 
 use kv_core::ring;
 
-use super::{Cluster, files, flip_a_bit, until};
+use super::{Cluster, block_until, files, flip_a_bit};
 use crate::cli_data::{CommandOutput, words};
 
 const PIECE_BYTES: usize = kv_client::blobs::PIECE_BYTES;
@@ -13,7 +13,7 @@ const PIECE_BYTES: usize = kv_client::blobs::PIECE_BYTES;
 /// stored in three pieces.
 fn with_all_kinds() -> Cluster {
     let cluster = Cluster::start();
-    until(|| cluster.kv("topic create jobs --queue --partitions 16 --group workers").code == 0);
+    block_until(|| cluster.kv("topic create jobs --queue --partitions 16 --group workers").code == 0);
     cluster.publish("old-1\nold-2\nold-3");
     cluster.put_blob("one", 1);
     cluster.ok("put orders/1 tea");
@@ -126,7 +126,7 @@ fn an_import_skips_existing_topics_and_incomplete_data() {
     assert_eq!(cluster.consume(), ["waiting"]);
 
     let new = Cluster::start();
-    until(|| new.kv("topic create probe").code == 0);
+    block_until(|| new.kv("topic create probe").code == 0);
     for (lost, missing) in [("jobs/settings", "its settings"), ("/3}head", "its partition 3"), ("}m/", "messages of")] {
         new.import(export.lines().filter(|line| line.contains("topics/") && !line.contains(lost))).fails(4, missing);
         assert_eq!(new.ok("scan topics/jobs/"), "");
@@ -149,7 +149,7 @@ fn an_import_skips_existing_topics_and_incomplete_data() {
 #[test]
 fn a_truncated_export_imports_no_topic_although_its_messages_expire() {
     let cluster = Cluster::start();
-    until(|| cluster.kv("topic create jobs --max-age 7d").code == 0);
+    block_until(|| cluster.kv("topic create jobs --max-age 7d").code == 0);
     cluster.publish("1\n2\n3");
     let export = cluster.ok("export");
     cluster.ok("topic delete jobs --yes");
@@ -168,7 +168,7 @@ fn of_two_imports_of_a_topic_that_overlap_the_earlier_one_gives_up() {
     let mut earlier = cluster.spawn("import -", None);
     let mut input = earlier.child.stdin.take().unwrap();
     input.write_all(export.as_bytes()).unwrap();
-    until(|| cluster.ok("scan topics/ --keys-only").matches("}m/").count() == 3);
+    block_until(|| cluster.ok("scan topics/ --keys-only").matches("}m/").count() == 3);
     cluster.import(export.lines().filter(|line| !line.contains("settings"))).fails(4, "its settings");
 
     drop(input);
@@ -213,7 +213,7 @@ fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
 /// Starts a cluster whose `jobs` queue contains a delayed message with a non-UTF-8 deduplication id.
 fn with_a_timer() -> Cluster {
     let cluster = Cluster::start();
-    until(|| cluster.kv("topic create jobs --queue --group workers --dedup-window 1h").code == 0);
+    block_until(|| cluster.kv("topic create jobs --queue --group workers --dedup-window 1h").code == 0);
     assert!(!cluster.publish_late());
     cluster
 }
@@ -254,7 +254,7 @@ fn delayed_messages_and_ids_come_back_by_a_restore_and_by_an_import() {
 fn a_position_from_before_a_restore_or_an_import_is_rejected() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
-    until(|| cluster.kv("topic create jobs").code == 0);
+    block_until(|| cluster.kv("topic create jobs").code == 0);
     cluster.publish("first");
     let id = cluster.back_up(&url);
     let export = cluster.ok("export");
@@ -280,7 +280,7 @@ fn a_position_from_before_a_restore_or_an_import_is_rejected() {
 fn a_repeated_import_recognizes_its_topic_but_no_other_that_looks_alike() {
     let cluster = Cluster::start();
     let [export, other] = ["one", "two"].map(|message| {
-        until(|| cluster.kv("topic create jobs").code == 0);
+        block_until(|| cluster.kv("topic create jobs").code == 0);
         cluster.publish(message);
         let export = cluster.ok("export");
         cluster.ok("topic delete jobs --yes");

@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use kv_client::{Client, Transaction};
 use tokio::runtime::Runtime;
 
-use super::{Cluster, json, until};
+use super::{Cluster, block_until, json};
 
 const KEYS: usize = 160;
 const PREFIX: &str = "in/";
@@ -133,7 +133,7 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
         let operating = scope.spawn(|| {
             let back_up_after = |more_steps| {
                 let wanted = done() + more_steps;
-                until(|| done() >= wanted);
+                block_until(|| done() >= wanted);
                 let first = done();
                 let id = cluster.back_up(&cluster.path("store"));
                 // Allow for one in-flight request, which counts as two steps if it is an expiration.
@@ -142,12 +142,12 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
 
             let earlier = back_up_after(60);
             if rng.bool() {
-                until(|| cluster.kv("shard split 1").code == 0);
+                block_until(|| cluster.kv("shard split 1").code == 0);
             }
             let later = back_up_after(30);
             stops.store(true, Ordering::SeqCst);
             if rng.bool() {
-                until(|| cluster.kv("shard split 2").code == 0);
+                block_until(|| cluster.kv("shard split 2").code == 0);
             }
             [earlier, later]
         });

@@ -1,10 +1,9 @@
 //! Tests object stores that behave differently from a healthy S3.
 
 use super::{
-    Cluster,
+    Cluster, block_until,
     interrupted::{assert_exits_with, spawn_until_stalled},
     s3::{AZURE_URL, Bucket, Fault, S3, URL},
-    until,
 };
 
 /// Starts a cluster and takes `backups` backups that share no files.
@@ -55,10 +54,10 @@ fn a_prune_continues_if_its_lock_fits_but_the_renewal_does_not() {
     // The prune stays busy with one delete until it has tried to renew its lock.
     s3.inject_fault("DELETE backups/", 0, Fault::Hang);
     let prune = cluster.spawn(&format!("backup prune {URL} --keep 1"), None);
-    until(|| s3.has_faulted());
+    block_until(|| s3.has_faulted());
     s3.configure(Bucket { quota_bytes: Some(0), ..Bucket::default() });
     let writes = s3.requests("PUT running/");
-    until(|| s3.requests("PUT running/") > writes);
+    block_until(|| s3.requests("PUT running/") > writes);
 
     s3.heal();
     assert_exits_with(prune, 0, "");
@@ -109,7 +108,7 @@ fn a_backup_that_may_not_replace_objects_renews_its_lock_and_keeps_a_prune_out()
     // Only a renewal can keep the lock from being stale now.
     s3.advance_minutes(1);
     let markers = s3.count("running/");
-    until(|| s3.count("running/") > markers);
+    block_until(|| s3.count("running/") > markers);
     cluster.kv(&format!("backup prune {URL} --keep 1")).fails(5, "another backup is writing");
 
     s3.heal();
