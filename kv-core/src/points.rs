@@ -67,7 +67,6 @@ points! {
     ReadLockShared: "a `Prepare` took a read lock on a key that another transaction had locked for reading",
     SplitMovedSharedLock: "a split moved a key that several transactions had locked for reading",
     SharedLockLoaded: "a replica loaded a checkpoint in which several transactions had locked one key",
-    LevelRoseUnderReadLock: "a shard began to share read locks while it held an exclusive one",
     ReaderYielded: "a leader refused a read lock because the key was reserved for a writer",
     BlockedWriterDidNotYield: "a transaction was exempt from reservations because readers had blocked its own write",
     DecideMetALock: "a cross-shard transaction aborted because a key in its primary shard was locked or had moved",
@@ -189,7 +188,6 @@ points! {
     RefusedInDispute: "a request was rejected because the replicas' states differed and no state had a quorum",
     RefusedForLeaving: "a write was rejected because the node was transferring its leaderships away",
     RefusedUnverified: "a request was rejected because the leader's state was not verified yet",
-    RefusedForEpoch: "a request was rejected because it was routed with a stale shard map",
     RefusedForArc: "a request was rejected because its key belongs to another shard",
 
     // The client's request router.

@@ -14,6 +14,7 @@ use crate::{
     membership::bootstrap::{BootstrapRecord, Member},
     model::{
         error::Error,
+        level::Level,
         types::{Digest, Durability, Incarnation, NodeId, ReplicaId, RequestId, ShardId, Time},
     },
     node::{Node, OpenParams},
@@ -213,7 +214,14 @@ pub fn bootstrap_record(nodes: u64, shards: u32, replication: u32) -> BootstrapR
         weight: 1,
     };
     let members = (1..=nodes).map(member).collect();
-    BootstrapRecord { placement: Default::default(), members, shards, replication, durability: Durability::Sync }
+    BootstrapRecord {
+        placement: Default::default(),
+        members,
+        shards,
+        replication,
+        durability: Durability::Sync,
+        level: Level::NEWEST,
+    }
 }
 
 /// Opens a new node. Returns the node, the input that announces its client address, and its initial outputs.

@@ -69,6 +69,9 @@ def run_test(suite: Suite, program: Path, test: str) -> Outcome:
 
 def run(suite: Suite) -> list[Outcome]:
     features = [f'--cfg=feature="{feature}"' for feature in suite.build.features]
+    # `Config::hold_level` no longer exists. The tests that set it must still compile, and are listed as failing.
+    formats = suite.sources / "kv-client/tests/client/cli_data/backups/formats.rs"
+    formats.write_text(formats.read_text().replace("config.hold_level = true;", ""))
     # A test of the compiler's messages looks for the libraries beside its program.
     program = suite.build.directory / "client.test"
     arguments: Command = ["kv-client/tests/client/main.rs", "--test", "--crate-name=client", "-o", program, *features]

@@ -24,7 +24,11 @@
 //! Invariant: starting with the first record that requires a level, every block in a node's WAL has that level's
 //! version. An older build that is started on such a directory exits without changing anything.
 //!
-//! A cluster or shard may skip a level: it rises directly to the lowest level among the members' builds.
+//! A new cluster starts at the level in its bootstrap record, which is that of the build that created it. Clusters of
+//! releases up to 0.1.8 started at level 1. A cluster or shard may skip a level: it rises directly to the lowest level
+//! among the members' builds.
+//!
+//! Below [`Level::SERVED_MIN`], a node only replays stored data and accepts administrative requests.
 //!
 //! To add a level:
 //!
@@ -32,8 +36,7 @@
 //!    `NEWEST`, which will rise again. Raise `DATA_FORMAT` to the same number.
 //! 2. Return the level from `Command::level`, and from `Operation::level`, which gives level 1 to any request that it
 //!    does not list. Keep the old behaviour and its golden bytes.
-//! 3. Let simulated nodes begin at the previous level, with a field like `fourth` in the simulator's plan. Randomize it
-//!    in the runs that use the feature, and add new messages to `level_needed`.
+//! 3. Raise `OLDER_BUILD` in the simulator's plan to the last release's level, and add new messages to `level_needed`.
 //! 4. Test the feature before and after a raise. `Settings::level` makes a test node start at a lower level.
 //! 5. Update the level in `docs/compatibility.md`, the changelog, the test of `--version` and the manual's sample
 //!    output.
@@ -99,14 +102,9 @@ impl Level {
     pub const READ_ONLY_PREPARES: Self = Self(3);
     /// The first feature level at which a transaction can increment counters.
     pub const TRANSACTION_INCREMENTS: Self = Self(3);
-    /// The first feature level at which a third node can relay requests to a leader that the sender can't reach
-    /// directly.
-    pub const DETOURS: Self = Self(3);
     /// The first feature level that supports topics.
     pub const TOPICS: Self = Self(3);
 
-    /// The feature level of release 0.1.3. To check for a specific feature, use that feature's constant instead.
-    pub const FOURTH: Self = Self(4);
     /// The first feature level at which topics have timers. Timers enable delayed messages, and let a message wait for
     /// a retry without blocking other messages.
     pub const TOPIC_TIMERS: Self = Self(4);
@@ -125,9 +123,6 @@ impl Level {
     pub const LISTED_RETRIES: Self = Self(5);
     /// The first feature level at which transaction locks and topic timers can't delay the expiry of other keys.
     pub const FAIR_EXPIRY: Self = Self(5);
-    /// The first feature level at which nodes can capture all shards at one consistent point in time, for read
-    /// snapshots and backups.
-    pub const SNAPSHOTS: Self = Self(5);
 
     /// The first feature level at which cross-shard transactions that only read a key can lock it at the same time.
     pub const SHARED_LOCKS: Self = Self(6);
@@ -136,8 +131,6 @@ impl Level {
     pub const BOUNDED_INCREMENTS: Self = Self(6);
     /// The first feature level at which a put that keeps a key's expiry deadline fails if the key is absent.
     pub const KEPT_DEADLINES_NEED_KEY: Self = Self(6);
-    /// The first feature level at which the nodes of a shard split report how recent their advance copies are.
-    pub const SPLIT_COPY_REPORTS: Self = Self(6);
 
     /// The first feature level at which the WAL copies the entries of a stuck shard, in order to free old segments.
     pub const ENTRY_COPIES: Self = Self(7);
@@ -146,6 +139,9 @@ impl Level {
     /// The first feature level at which an increment in a transaction can have a time to live.
     pub const EXPIRING_INCREMENTS: Self = Self(7);
 
+    /// The lowest feature level at which a cluster serves clients, and the lowest that a peer's build may have. It is
+    /// the level of release 0.1.8.
+    pub const SERVED_MIN: Self = Self(6);
     /// The highest feature level that this build supports.
     pub const NEWEST: Self = Self(7);
 

@@ -1,9 +1,9 @@
 //! Routes each input to the node component that handles it.
 //!
 //! A peer that completed the handshake may still send invalid messages. The node rejects messages that no correct peer
-//! would send, and counts them by reason. Examples are a message about a shard that the sender has no replica of, a
-//! shard map that differs from the bootstrap map in more than addresses, and a response to a request that was sent to a
-//! different node. Raft messages are validated by `consensus::validate`.
+//! would send, and counts them by reason. Examples are a message about a shard that the sender has no replica of, an
+//! invalid shard map, and a response to a request that was sent to a different node. Raft messages are validated by
+//! `consensus::validate`.
 //!
 //! Invariant: all work that a peer can request is bounded. The node reads one file piece at a time per snapshot stream,
 //! and stages one snapshot offer at a time per replica. The other limits are
@@ -22,8 +22,7 @@ use crate::{
     checkpoint::job::CheckpointEvent,
     model::{
         backup::{BackupRequest, BackupStep, CutId},
-        command::{ClusterCommand, NoChangeReason},
-        error::{Error, ErrorKind, RETRY_LATER_MS},
+        error::Error,
         level::Level,
         shard_map::Standing,
         types::{META_SHARD, NodeId, ShardId},
@@ -77,9 +76,8 @@ impl Node {
             }
             Input::Claim(by) => {
                 let is_paused = self.setting_sync.is_repair_paused();
-                self.claims.handle_claim(&by, is_paused, &mut self.peers, &mut self.replicas, self.environment.view());
+                self.claims.handle_claim(&by, is_paused, &self.peers, &mut self.replicas, self.environment.view());
             }
-            Input::HoldLevel(is_held) => self.levels.hold(is_held),
             Input::PrepareToStop => {
                 pressure.stop();
                 self.replicas.wake_all(Replica::prepare_to_stop);
@@ -106,8 +104,7 @@ impl Node {
         // tick.
         let NodeEnvironment { pressure, outbox, settings, .. } = &mut self.environment;
         outputs.extend(pressure.record_sync_wait(outbox.batcher.tick(), settings).map(Output::Notice));
-        let sessions_bytes = self.replicas.tick(&mut self.environment.context(outputs));
-        self.environment.pressure.record_sessions_bytes(sessions_bytes);
+        self.replicas.tick(&mut self.environment.context(outputs));
         self.pacer.tick();
 
         self.watch_peers(outputs);
@@ -157,9 +154,7 @@ impl Node {
         self.levels.raise_cluster(&self.peers, replicas, cx);
         levels::raise_shards(view.level(), replicas);
         maintenance::trim_sessions(self.maintenance.sessions_memory_max(view.settings), replicas, view);
-        if view.level() >= Level::MEMBERS {
-            self.lifecycle.report(replicas, view, cx.outputs);
-        }
+        self.lifecycle.report(replicas, view, cx.outputs);
         self.lifecycle.remove_replicas(replicas, cx);
     }
 
@@ -233,7 +228,7 @@ impl Node {
             PeerMessage::Unheard { nodes } => self.failure_detector.handle_unreachable_report(from, nodes, replicas),
             PeerMessage::UsersVersion(version) => self.user_sync.handle_version(from, version, replicas, outputs),
             PeerMessage::UsersTell { users, is_current } => {
-                self.user_sync.adopt(users, is_current, &mut self.levels, &mut environment.context(outputs));
+                self.user_sync.adopt(users, is_current, outputs);
             }
 
             PeerMessage::CreateReplica { shard, replica, configuration } => {
@@ -377,53 +372,26 @@ impl Node {
 
     #[cold]
     fn snapshot_request(&mut self, request: &Request, operation: &SnapshotRequest, outputs: &mut Vec<Output>) {
-        if matches!(operation, SnapshotRequest::Open(..)) && self.map().members.level < Level::SNAPSHOTS {
-            return outputs.push(Output::Reply { request: request.id, result: Err(self.snapshot_level_error()) });
-        }
         let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
         snapshots.request(request.id, request.shard, request.deadline, operation.clone(), &mut scope);
-    }
-
-    fn snapshot_level_error(&self) -> Error {
-        let needed = Level::SNAPSHOTS;
-        let problem =
-            format!("snapshots need level {needed}, and the cluster is at level {}", self.map().members.level);
-        if self.levels.is_held(&self.replicas) || self.peers.check_level(needed, self.map()).is_err() {
-            return Error::invalid(format!("{problem}; upgrade all nodes, and end any hold with `kv upgrade finish`"));
-        }
-        let message =
-            format!("{problem}; the level rises once all nodes are running, a minute after the last one was upgraded");
-        Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))
     }
 
     /// Rejects an operation that the cluster can't perform yet, for example because its feature level is too low. The
     /// check doesn't depend on the target shard.
     #[inline]
-    fn check_operation(&mut self, operation: &Operation) -> Result<(), Error> {
+    fn check_operation(&self, operation: &Operation) -> Result<(), Error> {
         let view = self.environment.view();
         if let Operation::ChangeCluster(command) = operation {
-            if meta::is_led_here(&self.replicas) && view.level() < Level::MEMBERS {
-                return Err(self.peers.refuse_change(command, view));
-            }
             self.claims.check_join(command, view)?;
-            let is_too_new = matches!(&**command, ClusterCommand::UserStore(users) if users.level() > view.level());
-            if is_too_new && meta::is_led_here(&self.replicas) {
-                return Err(Error::invalid(NoChangeReason::Level.to_string()));
-            }
             self.user_sync.check_change(command, &self.replicas)?;
         }
-        self.peers.check_operation(operation, view.map.map())?;
-
-        // Reject the operation if an operator is holding the cluster below the required level. Otherwise the client
-        // would wait for a level increase until its deadline.
-        let held = view.level();
-        if held < Level::NEWEST && operation.level() > held.max(Level::TOPICS) && self.levels.is_held(&self.replicas) {
-            let needed = operation.level();
-            return Err(Error::invalid(format!(
-                "this needs level {needed}, and the cluster is held at level {held}; end the hold with `kv upgrade finish`"
-            )));
-        }
-        Ok(())
+        let needed = match operation {
+            _ if view.level() >= Level::NEWEST => return Ok(()),
+            // An operator must be able to end a hold, and to manage the members of a cluster that doesn't serve yet.
+            Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => operation.level(),
+            _ => operation.level().max(view.settings.level_min()),
+        };
+        if view.level() < needed { Err(levels::too_low(needed, &self.replicas, view)) } else { Ok(()) }
     }
 
     fn synced(&mut self, report: &LogReport, outputs: &mut Vec<Output>) {
@@ -436,10 +404,8 @@ impl Node {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
 
-        // A removed replica's files may be deleted, and a user table may be stored, only after the corresponding WAL
-        // blocks are synced.
+        // A removed replica's files may be deleted only after the corresponding WAL block is synced.
         self.lifecycle.synced(report.number, cx.outputs);
-        self.user_sync.synced(report.number, cx.outputs);
 
         // The WAL can't free its old segments while these shards still have entries in them.
         for shard in &report.pinned_by {

@@ -8,7 +8,6 @@ use super::{
 use crate::{
     model::{
         error::{Error, ErrorKind, RETRY_SOON_MS},
-        level::Level,
         types::{Epoch, ShardId},
     },
     turn::{Context, io::Request},
@@ -45,7 +44,7 @@ impl LocalShards<'_> {
             }
             // The shard may have been created by a split since this node got its shard map. Only shards created at
             // bootstrap have epoch 1.
-            None if epoch.map_or(view.level() >= Level::MEMBERS, |epoch| epoch > Epoch(1)) => {
+            None if epoch.is_none_or(|epoch| epoch > Epoch(1)) => {
                 self.map_sync.fetch_soon();
                 Error::not_applied(ErrorKind::NoQuorum, format!("this node does not know shard {shard} yet"))
                     .with(|detail| detail.retry_after_ms = Some(RETRY_SOON_MS))

@@ -184,7 +184,7 @@ impl Node {
 
         // Enforce the feature level first, because the WAL block may contain entries that must not be sent to older
         // builds.
-        self.levels.require(&self.environment.map, &self.environment.outbox.batcher, outputs);
+        self.levels.require(&mut self.environment.context(outputs));
         if let Some(block) = self.environment.outbox.batcher.emit() {
             let is_disk_full = self.environment.pressure.is_disk_full();
             outputs.push(Output::LogBatch(LogBatch { is_disk_full, ..block }));
@@ -253,19 +253,14 @@ impl Node {
             self.map_changed(outputs);
         }
         if let Some(users) = self.user_sync.newer_in_meta(&self.replicas) {
-            self.user_sync.adopt_from_meta(
-                users,
-                &self.replicas,
-                &mut self.levels,
-                &mut self.environment.context(outputs),
-            );
+            self.user_sync.adopt_from_meta(users, &self.replicas, self.environment.view(), outputs);
         }
     }
 
     fn map_changed(&mut self, outputs: &mut Vec<Output>) {
         self.setting_sync.follow_meta(&self.replicas, &mut self.environment.settings);
         outputs.push(Output::MapChanged(self.map().clone()));
-        self.levels.require(&self.environment.map, &self.environment.outbox.batcher, outputs);
+        self.levels.require(&mut self.environment.context(outputs));
         // Wake the replicas, because a quiescent replica would not notice the new shard map.
         self.replicas.wake_all(|_| {});
     }

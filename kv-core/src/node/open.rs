@@ -207,7 +207,7 @@ fn open_replicas(
         let bootstrapped = row.filter(|row| row.replica_on(node) == Some(replica));
 
         // Until membership can change, a node can only have the replicas that were placed on it at bootstrap.
-        if bootstrapped.is_none() && log.level < Level::MEMBERS {
+        if bootstrapped.is_none() && log.level.max(initial_map.members.level) < Level::MEMBERS {
             let what = format!("shard {shard} is logged as replica {replica}, which the bootstrap did not place here");
             return Err(OpenError::Corrupt { what });
         }
@@ -215,7 +215,7 @@ fn open_replicas(
             shard,
             recovered,
             checkpoint: footers.get(&replica).and_then(boundary_of),
-            initial: bootstrapped.map(initial_header),
+            initial: bootstrapped.map(|row| initial_header(row, initial_map.members.level)),
             seed: replica_seed(seed, shard),
         };
         replicas.insert(shard, Replica::open(params, settings).map_err(|bad| OpenError::Corrupt { what: bad.0 })?);
@@ -259,9 +259,11 @@ fn initial_shard(row: &ShardRow, replica: ReplicaId) -> RecoveredShard {
     }
 }
 
-/// Returns the state machine header of a shard in a newly bootstrapped cluster.
-fn initial_header(row: &ShardRow) -> StateHeader {
+/// Returns the state machine header of a shard in a cluster that was just bootstrapped at `level`.
+fn initial_header(row: &ShardRow, level: Level) -> StateHeader {
     StateHeader {
+        // The meta shard gets the level from a command that also stores the initial shard map.
+        level: if row.shard == META_SHARD { Level::FIRST } else { level },
         index: LogIndex(1),
         term: Term(1),
         arc: row.arc,

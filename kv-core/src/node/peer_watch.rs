@@ -19,9 +19,7 @@ impl Node {
         }
 
         self.environment.health.connected(peer);
-        if level >= Some(Level::MEMBERS) {
-            self.user_sync.send_version(peer, outputs);
-        }
+        self.user_sync.send_version(peer, outputs);
     }
 
     /// Handles the loss of a peer by starting elections for the shards that it led, and retrying the transaction steps

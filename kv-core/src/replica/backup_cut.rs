@@ -4,18 +4,14 @@
 //! timeout, and before the paused checkpoints would make the shard reject writes. All later steps of that backup then
 //! fail.
 //!
-//! From cluster level 5 on, a [cut](super::cut) appends the checkpoint mark, holds back writes and requests the
-//! leadership confirmation, and the client's steps only collect the results. Below that level, the client's steps do
-//! all three.
+//! A [cut](super::cut) appends the checkpoint mark, holds back writes and requests the leadership confirmation. The
+//! client's steps only collect the results.
 
 use super::{Replica, requests::ConfirmationId};
 use crate::{
     model::{
-        backup::{
-            AppliedState, BackupAnswer, BackupStep, CutId, HOLD_MICROS_MAX, HOLD_MICROS_MIN, PREPARE_ANSWER_MICROS,
-        },
+        backup::{AppliedState, BackupAnswer, BackupStep, CutId, PREPARE_ANSWER_MICROS},
         error::{Error, ErrorKind},
-        level::Level,
         types::{LogIndex, RequestId, Term, Time},
     },
     turn::{Context, io::Answer},
@@ -33,9 +29,6 @@ const PAUSE_UNDER_PRESSURE_MICROS: u64 = 10_000_000;
 pub(super) struct LeaderBackup {
     id: CutId,
     term: Term,
-    /// Whether the meta shard's leader coordinates the backup across shards. If `false`, the backup client coordinates
-    /// the shards itself.
-    is_coordinated: bool,
     stage: Stage,
     /// When the backup's current stage began, on the node's steady (monotonic) clock.
     since: Time,
@@ -56,9 +49,7 @@ pub(super) struct LeaderBackup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// The backup client asked the leader to pause writes. The leader responds once it has applied its log up to the
-    /// given index.
-    Hold(LogIndex),
+    Hold,
     Mark,
     Confirm,
 }
@@ -68,7 +59,6 @@ impl LeaderBackup {
         Self {
             id,
             term,
-            is_coordinated: cx.map.map().members.level >= Level::SNAPSHOTS,
             stage: Stage::Prepare,
             since: cx.steady,
             until: cx.steady.plus_micros(PAUSE_MICROS),
@@ -77,18 +67,6 @@ impl LeaderBackup {
             marked: None,
             confirmation: None,
         }
-    }
-
-    fn begin(&mut self, stage: Stage, now: Time, micros: u64) {
-        self.stage = stage;
-        self.since = now;
-        self.until = now.plus_micros(micros);
-    }
-
-    /// Returns whether the leader must not propose writes, because a backup that the client coordinates has paused
-    /// them.
-    pub(super) fn holds_writes(&self) -> bool {
-        !self.is_coordinated && matches!(self.stage, Stage::Hold(_) | Stage::Mark)
     }
 
     fn answer(&mut self, answer: BackupAnswer, cx: &mut Context<'_>) {
@@ -102,9 +80,9 @@ impl Replica {
     /// Handles a backup client's request on a shard leader. `step` is one of:
     ///
     /// - `Prepare`, which postpones regular checkpoints.
-    /// - `Hold`, which pauses writes.
-    /// - `Mark`, which triggers the backup's checkpoint.
-    /// - `Prove`, which confirms that this replica is still the leader.
+    /// - `Hold`, which needs no work here, because the cut pauses the writes.
+    /// - `Mark`, which waits until the backup's checkpoint mark is applied.
+    /// - `Prove`, which waits until this replica is confirmed as the leader.
     pub(crate) fn backup_step(&mut self, request: RequestId, id: CutId, step: BackupStep, cx: &mut Context<'_>) {
         // The backup may have timed out, or the replica may have lost leadership, since the last turn. It must not take
         // another step in that case.
@@ -130,50 +108,31 @@ impl Replica {
         let backup = self.backup.as_mut().filter(|backup| backup.id == id).ok_or_else(has_expired)?;
 
         // Steps must arrive in order, and each only after the previous one was answered.
-        match (backup.stage, step, backup.is_coordinated) {
-            (Stage::Prepare, BackupStep::Prepare, _) => {
+        let stage = match (backup.stage, step) {
+            (Stage::Prepare, BackupStep::Prepare) => {
                 // The client has abandoned its earlier request.
                 backup.answer(BackupAnswer::Pending, cx);
-                backup.until = cx.steady.plus_micros(PAUSE_MICROS);
+                Stage::Prepare
             }
             _ if backup.waiting.is_some() => return Err(has_expired()),
-
-            (Stage::Prepare, BackupStep::Hold { .. }, true) => {
-                // The cut holds back the writes, so this step doesn't wait for any entry.
-                backup.begin(Stage::Hold(LogIndex(0)), cx.steady, PAUSE_MICROS);
-            }
+            (Stage::Prepare, BackupStep::Hold { .. }) => Stage::Hold,
             // The meta shard's `Hold` is handled by the cut coordinator, so that shard gets here directly from
             // `Prepare`.
-            (Stage::Prepare | Stage::Hold(_), BackupStep::Mark, true) if backup.mark.is_some() => {
-                backup.begin(Stage::Mark, cx.steady, PAUSE_MICROS);
-            }
-            (Stage::Mark, BackupStep::Prove, true) => backup.begin(Stage::Confirm, cx.steady, PAUSE_MICROS),
-
-            (Stage::Prepare, BackupStep::Hold { micros }, false) => {
-                let stage = Stage::Hold(self.consensus.last_index());
-                backup.begin(stage, cx.steady, micros.clamp(HOLD_MICROS_MIN, HOLD_MICROS_MAX));
-            }
-            (Stage::Hold(_), BackupStep::Mark, false) => {
-                backup.stage = Stage::Mark;
-                if !self.append_mark(cx) {
-                    self.release_backup(id, cx);
-                }
-            }
-            (Stage::Mark, BackupStep::Prove, false) => {
-                // All shards have applied their marks, so writes can resume without waiting for the leadership
-                // confirmation.
-                backup.begin(Stage::Confirm, cx.steady, PAUSE_MICROS);
-                self.confirm_backup_leadership(id);
-            }
+            (Stage::Prepare | Stage::Hold, BackupStep::Mark) if backup.mark.is_some() => Stage::Mark,
+            (Stage::Mark, BackupStep::Prove) => Stage::Confirm,
             _ => return Err(has_expired()),
+        };
+        if std::mem::replace(&mut backup.stage, stage) != stage {
+            backup.since = cx.steady;
         }
-        self.backup.as_deref_mut().ok_or_else(has_expired)
+        backup.until = cx.steady.plus_micros(PAUSE_MICROS);
+        Ok(backup)
     }
 
     /// Returns whether this leader has prepared for backup `id`, and is waiting for the meta shard's leader to trigger
     /// the backup's checkpoint.
     pub(crate) fn awaits_cut_of(&self, id: CutId) -> bool {
-        self.backup.as_ref().is_some_and(|backup| backup.id == id && backup.is_coordinated && backup.mark.is_none())
+        self.backup.as_ref().is_some_and(|backup| backup.id == id && backup.mark.is_none())
     }
 
     /// Proposes the Raft log entry that triggers the backup's checkpoint, ahead of all queued commands. Returns `false`
@@ -223,7 +182,7 @@ impl Replica {
                 backup.answer(BackupAnswer::Applied(state), cx);
             }
             (Stage::Prepare, _) if has_waited => backup.answer(BackupAnswer::Pending, cx),
-            (Stage::Hold(last), _) if state.index >= last => backup.answer(BackupAnswer::Done, cx),
+            (Stage::Hold, _) => backup.answer(BackupAnswer::Done, cx),
             (Stage::Mark, Some(marked)) => backup.answer(BackupAnswer::Applied(marked), cx),
             (Stage::Confirm, Some(marked)) if is_confirmed => {
                 backup.answer(BackupAnswer::Done, cx);
@@ -250,24 +209,21 @@ impl Replica {
         }
     }
 
-    /// Returns whether this leader is postponing its regular checkpoints for backup `id`. Returns `false` while the
-    /// backup client also has the shard's writes paused.
+    /// Returns whether this leader is postponing its regular checkpoints for backup `id`.
     pub(crate) fn pauses_for(&self, id: CutId) -> bool {
-        self.backup.as_ref().is_some_and(|backup| backup.id == id && !backup.holds_writes())
+        self.backup.as_ref().is_some_and(|backup| backup.id == id)
     }
 
     /// Extends the time for which this leader suspends its checkpoint marks for backup `id`.
     pub(crate) fn renew_pause(&mut self, id: CutId, now: Time) {
-        if self.pauses_for(id)
-            && let Some(backup) = &mut self.backup
-        {
+        if let Some(backup) = self.backup.as_mut().filter(|backup| backup.id == id) {
             backup.until = now.plus_micros(PAUSE_MICROS);
         }
     }
 
     /// Ends this replica's part in backup `id`, if that backup is still active.
     pub(crate) fn release_backup(&mut self, id: CutId, cx: &mut Context<'_>) {
-        if self.backup.as_ref().is_some_and(|backup| backup.id == id) {
+        if self.pauses_for(id) {
             self.end_backup("the cut failed, or the backup was abandoned", cx);
         }
     }

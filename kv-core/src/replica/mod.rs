@@ -119,7 +119,7 @@ impl Replica {
     /// decision in two-phase commit.
     pub(crate) fn check_transaction(&self, transaction: &Transaction, cx: &Context<'_>) -> Result<(), Error> {
         requests::backups::check_open(&self.machine)?;
-        self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
+        self.requests.check_transaction(transaction, &self.consensus, &self.machine, cx)
     }
 
     /// Records that readers blocked a transaction's write of `key` in another shard, which then reserved the key. This
@@ -256,8 +256,7 @@ impl Replica {
     /// confirmation for all waiting reads.
     fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
-            let is_held = (self.cut.is_some() && self.check_write_hold(cx))
-                || self.backup.as_ref().is_some_and(|backup| backup.holds_writes());
+            let is_held = self.cut.is_some() && self.check_write_hold(cx);
             self.requests.propose(is_held, &mut self.consensus, &self.machine, cx);
         }
     }

@@ -11,7 +11,7 @@
 //! a cluster that wakes all replicas before each turn, and comparing every turn.
 
 use super::{Replica, consensus::heartbeats::HeartbeatProxy};
-use crate::{state::ShardState, turn::Context};
+use crate::turn::Context;
 
 /// A small proxy that stands in for a quiescent (idle) replica. It holds the few values that the node needs until the
 /// replica wakes.
@@ -24,8 +24,6 @@ pub(crate) struct Quiescence {
     /// Limits how many periodic checks for a due checkpoint an idle replica may skip. When `skipped_checks` would reach
     /// this value, a checkpoint may be due, so the replica must be woken.
     check_due: u64,
-    /// Memory used by the replica's client sessions, in bytes.
-    pub(crate) sessions_bytes: usize,
     /// Size of the replica's in-memory Raft log, in bytes.
     pub(crate) log_bytes: usize,
 }
@@ -70,10 +68,9 @@ impl Replica {
             return None;
         }
         let check_due = self.machine.quiesce(&self.consensus, cx)?;
-        let sessions_bytes = self.state().map_or(0, ShardState::sessions_bytes);
         let heartbeats = HeartbeatProxy::for_quiescent(&self.consensus, cx)?;
         let log_bytes = self.log_bytes();
-        Some(Quiescence { heartbeats, skipped_checks: 0, check_due, sessions_bytes, log_bytes })
+        Some(Quiescence { heartbeats, skipped_checks: 0, check_due, log_bytes })
     }
 
     /// Wakes a quiescent replica by replaying the ticks and heartbeats that its proxy handled.

@@ -10,7 +10,7 @@ use super::{
     memtable::tables::Tree,
     record::{codec::child_session_key, token_state},
     sessions::{CachedOutcome, LastApplied, encode_session},
-    transactions::{locks::Intent, two_phase::Participant},
+    transactions::two_phase::Participant,
 };
 use crate::{
     model::{
@@ -306,8 +306,6 @@ impl ShardState {
         if self.header.arc.is_none() {
             return CommandOutcome::WrongShardKind;
         }
-        let starts_sharing = self.header.level < Level::SHARED_LOCKS && level >= Level::SHARED_LOCKS;
-        point!(LevelRoseUnderReadLock if starts_sharing && self.locks().any(|lock| lock.intent == Intent::Keep));
         self.header.level = self.header.level.max(level);
         CommandOutcome::LevelRaised
     }

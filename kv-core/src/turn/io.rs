@@ -113,8 +113,6 @@ pub enum Input {
     VacateLog(Vec<ShardId>),
     /// A node that is requesting to join the cluster asks to replace the existing member at its address.
     Claim(Box<JoiningNode>),
-    /// Sets whether this node prevents the cluster's feature level from being raised (an upgrade hold).
-    HoldLevel(bool),
 }
 
 /// An effect requested by `Node::turn`. The caller must execute outputs in order.
@@ -293,7 +291,7 @@ impl Operation {
             Self::Write { write, .. } => write.action.level(),
             Self::Transact(transaction) => transaction.level(),
             Self::Step(step) => step.level(),
-            Self::ChangeCluster(command) if matches!(**command, ClusterCommand::Policy(_)) => command.level(),
+            Self::ChangeCluster(command) => command.level(),
             _ => Level::FIRST,
         }
     }

@@ -163,10 +163,6 @@ message_refusals! {
         text: "the shard map is invalid",
         label: "its map can't be right",
     }
-    MapWithoutMetaReplica {
-        text: "the shard map comes from a node without a replica of the meta shard",
-        label: "it has no replica of the meta shard to have a map from",
-    }
     InvalidNodeDescription {
         text: "the node description is invalid, or is not the sender's own",
         label: "it describes another node than itself, or none that can be",

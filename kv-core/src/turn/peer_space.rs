@@ -34,10 +34,8 @@ struct Grant {
 }
 
 impl PeerSpace {
-    /// Records the disk space that a peer's ping grants for delayed topic messages. `bytes` is `None` if the ping
-    /// carries no grant.
-    pub(crate) fn record_grant(&mut self, peer: NodeId, bytes: Option<u64>) {
-        let Some(bytes) = bytes else { return };
+    /// Records the disk space that a peer's ping grants for delayed topic messages.
+    pub(crate) fn record_grant(&mut self, peer: NodeId, bytes: u64) {
         let grant = self.grants.entry(peer).or_default();
         grant.is_full = bytes == 0;
         grant.ticks = 0;
@@ -83,11 +81,11 @@ mod tests {
     #[test]
     fn minimum_grants_repay_a_large_message_before_allowing_another() {
         let mut space = PeerSpace::default();
-        space.record_grant(PEER, Some(0));
+        space.record_grant(PEER, 0);
         space.take(PEER, 3 * 4_096);
 
         let left = [(); 4].map(|()| {
-            space.record_grant(PEER, Some(0));
+            space.record_grant(PEER, 0);
             space.bytes(PEER)
         });
         assert_eq!(left, [0, 0, 4_096, 4_096]);
@@ -96,7 +94,7 @@ mod tests {
     #[test]
     fn a_peer_that_has_stopped_pinging_sets_no_limit() {
         let mut space = PeerSpace::default();
-        space.record_grant(PEER, Some(0));
+        space.record_grant(PEER, 0);
         (0..40).for_each(|_| space.tick(10));
         assert_eq!(space.bytes(PEER), u64::MAX);
     }

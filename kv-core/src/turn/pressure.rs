@@ -64,8 +64,6 @@ pub(crate) struct WritePressure {
     /// If the Raft logs have grown by half of the node's limit since their last checkpoints: each replica's equal share
     /// of that half, in bytes. Logs that have grown by at least this much are checkpointed.
     log_share_bytes: Option<usize>,
-    /// Total size of all shards' sessions as of the last tick, in bytes.
-    sessions_bytes: usize,
     /// The shard that needs the oldest WAL segment, while the WAL is too large.
     oldest_in_wal: ShardId,
     /// The shard with the largest Raft log, as of the last tick on which memory was scarce.
@@ -322,10 +320,6 @@ impl WritePressure {
         self.overdrawn_bytes.set(self.overdrawn_bytes.get().map(|overdrawn| overdrawn.saturating_add(bytes)));
     }
 
-    pub(crate) fn record_sessions_bytes(&mut self, bytes: usize) {
-        self.sessions_bytes = bytes;
-    }
-
     /// Sets whether the node avoids leadership because it can't serve clients properly.
     pub(crate) fn set_declines_leadership(&mut self, declines_leadership: bool) {
         self.declines_leadership = declines_leadership;
@@ -403,10 +397,6 @@ impl WritePressure {
 
     pub(crate) fn declines_leadership(&self) -> bool {
         self.declines_leadership
-    }
-
-    pub(crate) fn sessions_bytes(&self) -> usize {
-        self.sessions_bytes
     }
 }
 

@@ -142,6 +142,13 @@ impl Settings {
         self.kept_bytes_max.saturating_add(growth).saturating_add(self.spare_bytes_max)
     }
 
+    /// Returns the lowest feature level at which the node serves clients. A test that plays an older build, in order to
+    /// write that build's data, serves at that build's level.
+    #[must_use]
+    pub fn level_min(&self) -> Level {
+        self.level.min(Level::SERVED_MIN)
+    }
+
     /// Returns the maximum total size in bytes of the sessions of all shards on a node. This is 256 MiB, or 16 times
     /// the per-shard limit.
     pub(crate) fn node_sessions_bytes_max(&self) -> usize {

@@ -8,7 +8,6 @@
 use std::{sync::Arc, time::Duration};
 
 use kv_core::{
-    level::Level,
     node::{Role, ShardStatus},
     shard_map::{ShardMap, Standing},
     types::META_SHARD,
@@ -31,7 +30,7 @@ pub(crate) async fn record(shared: Arc<Shared>) {
     loop {
         if awaits_recovery && is_just_recovered(before.map(), &shared) {
             awaits_recovery = false;
-            record_recovery(&shared, before.map()).await;
+            record_recovery(&shared).await;
         }
         if maps.changed().await.is_err() {
             return;
@@ -40,7 +39,7 @@ pub(crate) async fn record(shared: Arc<Shared>) {
         let events = events(before.map(), map.map());
         if !events.is_empty() && leads_meta_shard(&shared).await {
             for what in events {
-                record_one(&shared, map.map(), &what).await;
+                record_one(&shared, &what).await;
             }
         }
         before = map;
@@ -93,26 +92,24 @@ fn is_just_recovered(map: &ShardMap, shared: &Shared) -> bool {
         && map.nodes.iter().all(|node| map.members.standing(node.node) != Standing::Active)
 }
 
-async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
+async fn record_recovery(shared: &Arc<Shared>) {
     let what = format!("the cluster goes on after {}", shared.peering.starts.cluster_incarnation());
     loop {
         match shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.user_store) {
             Some(store) if store.has(&what) => return,
-            Some(_) => return record_one(shared, map, &what).await,
+            Some(_) => return record_one(shared, &what).await,
             None => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-async fn record_one(shared: &Arc<Shared>, map: &ShardMap, what: &str) {
+async fn record_one(shared: &Arc<Shared>, what: &str) {
     let line = Line::new("", None, what);
     let seconds = clock::seconds();
     let node = shared.identity.node();
     let event = AuditEvent { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
     shared.security.audit.begin(line).end(None);
-    if map.members.level >= Level::CLUSTER_EVENTS
-        && let Err(error) = membership::apply_to_user_store(shared, UserStoreCommand::Event(event), true, false).await
-    {
+    if let Err(error) = membership::apply_to_user_store(shared, UserStoreCommand::Event(event), true, false).await {
         tracing::warn!(%error, what, "`kv audit` may be missing an event");
     }
 }

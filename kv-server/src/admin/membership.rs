@@ -90,7 +90,7 @@ enum AdminOutcome {
 /// Returns `Invalid` if the node can't join in its current configuration. Any other error may be transient.
 pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let is_forwarded = request.forwarded;
-    let own = Level(request.level).max(Level::MEMBERS);
+    let own = Level(request.level);
     let needed = shared.peering.level_needed();
     if own < needed {
         let message =
@@ -102,10 +102,6 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         Ok(AdminOutcome::Joined(response)) => return Ok(*response),
         Ok(AdminOutcome::Local(ClusterOutcome::Joined(node))) => node,
         Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster did not assign an id to the new node")),
-        // The cluster accepts no new nodes until all members are upgraded, so return a retryable error.
-        Err(error) if error.kind() == ErrorKind::Invalid && !is_forwarded && level(shared) < Level::MEMBERS => {
-            return Err(Error::not_applied(ErrorKind::NoQuorum, error.message().to_owned()));
-        }
         // The error comes from the last node that was tried, and hides the real cause.
         Err(error) if error.kind() != ErrorKind::Invalid && !is_forwarded && !reaches_meta_quorum(shared) => {
             let message = "this member can't reach a majority of the meta shard, which admits nodes; bring the other \
@@ -369,9 +365,6 @@ async fn forward(
     let failed = |error: Error| {
         let named = format!("node {node} at {address}: {}", error.message());
         match error.kind() {
-            _ if error.is(Cause::UnknownCall) => Error::invalid(format!(
-                "node {node} leads the cluster and runs an older version that can't do this; upgrade it first"
-            )),
             // Keep the remote node's message unchanged, since it says what to do.
             ErrorKind::Invalid | ErrorKind::NotLeader => error,
             kind => Error::not_applied(kind, named).with_outcome(error.outcome()).with(|detail| {

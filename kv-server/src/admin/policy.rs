@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use kv_client::transport::host_of;
-use kv_core::{cluster_settings::Setting, error::Error, level::Level, policy::PolicyChange, types::META_SHARD};
+use kv_core::{cluster_settings::Setting, error::Error, policy::PolicyChange, types::META_SHARD};
 use kv_proto::v1::{self, change_policy_request::Change};
 
 use super::{member_status::poll_node, membership, settings};
@@ -75,18 +75,10 @@ pub(crate) async fn change(
     shared: &Arc<Shared>,
     request: v1::ChangePolicyRequest,
 ) -> Result<v1::ChangePolicyResponse, Error> {
-    let level = shared.view.known_map()?.map().members.level;
-    if request.change == Some(Change::HoldLevel(false)) {
-        shared.peering.hold.release();
-    }
     match request.change {
         Some(Change::Invite(_)) if shared.security.tls.is_none() => {
             Err(Error::invalid("a cluster without TLS needs no invitation"))
         }
-        None | Some(Change::HoldLevel(false)) if level < Level::POLICY => Ok(v1::ChangePolicyResponse::default()),
-        Some(Change::Setting(_)) if level < Level::CLUSTER_SETTINGS => Err(Error::invalid(format!(
-            "settings need level 3, and the cluster is at {level}; upgrade all nodes, and end any hold with `kv upgrade finish`"
-        ))),
         _ => membership::apply_to_policy(shared, request).await,
     }
 }

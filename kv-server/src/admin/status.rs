@@ -36,7 +36,7 @@ pub(crate) async fn node_status(shared: &Shared) -> Result<v1::StatusResponse, E
         map_version,
         uptime_ms: shared.lifecycle.uptime_micros() / 1_000,
         ready: report.ready,
-        holds_level: shared.peering.hold.holds() || report.policy.as_ref().is_some_and(|policy| policy.holds_level),
+        holds_level: report.policy.as_ref().is_some_and(|policy| policy.holds_level),
         shards: report.shards().iter().map(shard_status).collect(),
         log_bytes: report.log_bytes,
         disk_free_bytes: report.disk_free_bytes,

@@ -68,8 +68,6 @@ pub struct Config {
     /// `init`, so that the members of an existing cluster have time to connect to it. Set this if other nodes may join
     /// the cluster later.
     pub listens_before_founding: bool,
-    /// Whether to keep the cluster's feature level from rising until an administrator finishes the upgrade.
-    pub hold_level: bool,
     /// The address at which peers reach this node. Defaults to the node's entry in `members`, and is required for a
     /// joining node.
     pub peer_address: Option<String>,
@@ -159,7 +157,6 @@ impl Config {
             peers: Vec::new(),
             cluster_id: None,
             listens_before_founding: false,
-            hold_level: false,
             peer_address: None,
             peer_listen: None,
             client_listen: "127.0.0.1:0".to_owned(),

@@ -18,8 +18,8 @@ mod users;
 
 pub(crate) use kv_proto::convert::{
     changes_from_wire, changes_request_to_wire, checked_map_from_wire, durability_to_wire, error_to_wire,
-    failure_to_wire, found_to_wire, id_from_wire, id_to_wire, level_from_wire, level_to_wire, map_to_wire,
-    map_to_wire_since, news_to_wire, page_from_wire, standing_from_wire, unexpected_answer, watch_from_wire,
+    failure_to_wire, found_to_wire, id_from_wire, id_to_wire, level_from_wire, map_to_wire, map_to_wire_since,
+    news_to_wire, page_from_wire, standing_from_wire, unexpected_answer, watch_from_wire,
 };
 
 pub(crate) use self::{

@@ -119,7 +119,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             sent_micros: sent.0,
             verdict: slow_reason_to_wire(slow_reason).into(),
             is_unfit,
-            timer_bytes,
+            timer_bytes: Some(timer_bytes),
             has_healthy_partners,
             takes_entries,
         }),
@@ -275,7 +275,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
                 sent: Time(ping.sent_micros),
                 slow_reason,
                 is_ineligible: ping.is_unfit,
-                timer_bytes: ping.timer_bytes,
+                timer_bytes: ping.timer_bytes.unwrap_or_default(),
                 has_healthy_partners: ping.has_healthy_partners,
                 takes_entries: ping.takes_entries,
             })

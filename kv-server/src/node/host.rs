@@ -4,14 +4,18 @@
 //! stopped alone would stay down unnoticed. The exception is an additional member that an operator removed from the
 //! cluster.
 
+use std::path::Path;
+
 use futures_util::future::join_all;
 use kv_common::text::shown_path;
+use kv_core::{bootstrap::StoredIdentity, identity::load_map, level::Level};
 
 use super::{entry::known_cluster::is_removal, server::Server};
 use crate::{
     config::{BoundMember, Config, bind_members},
+    disk::RealFiles,
     shared::host::HostSlot,
-    support::stop::{Ending, Failure},
+    support::stop::{Ending, Failure, Trouble},
 };
 
 /// One or more cluster nodes (members) running in this process, each with its own event loop, WAL and ports. A shard
@@ -19,6 +23,17 @@ use crate::{
 #[derive(Debug)]
 pub struct Host {
     members: Vec<Server>,
+}
+
+/// Returns the cluster's feature level according to the data directory at `path`, or `None` if the directory has no
+/// cluster or can't be read.
+fn stored_level(path: &Path) -> Option<Level> {
+    let mut files = RealFiles::at(path);
+    let (cluster, level) = match StoredIdentity::load(&mut files).ok()?? {
+        StoredIdentity::InitialMember(file) => file.record.map(|record| (record.cluster_id(), record.level))?,
+        StoredIdentity::Joiner(file) => file.admittance.map(|own| (own.record.cluster_id(), own.map.members.level))?,
+    };
+    Some(load_map(&mut files, cluster).ok()?.map_or(level, |map| map.members.level))
 }
 
 impl Host {
@@ -49,14 +64,23 @@ impl Host {
         Ok(Self { members })
     }
 
-    /// Runs the checks that [`Self::start`] makes before it opens a data directory. This writes nothing and leaves the
-    /// configured ports alone, so the host may be running.
+    /// Runs the checks that [`Self::start`] makes before it opens a data directory, and checks that a rolling upgrade to
+    /// this version is possible. This writes nothing and leaves the configured ports alone, so the host may be running.
     ///
     /// # Errors
-    /// Fails if the configuration, an address or a TLS file is invalid, or the data directory's disk is not mounted.
+    /// Fails if the configuration, an address or a TLS file is invalid, if the data directory's disk is not mounted, or
+    /// if the cluster's feature level is too low.
     pub fn check(config: Config, members: u16) -> Result<(), Failure> {
         let bound = bind_members(config, members, true)?;
-        bound.iter().try_for_each(|member| Server::check_before_writing(&member.config).map(drop))
+        bound.iter().try_for_each(|member| Server::check_before_writing(&member.config).map(drop))?;
+
+        let needed = Level::SERVED_MIN;
+        let Some(level) = stored_level(&bound[0].config.data).filter(|level| *level < needed) else { return Ok(()) };
+        let message = format!(
+            "the cluster is at level {level}, and a rolling upgrade needs 0.1.8 at level {needed}; upgrade to 0.1.8 and run \
+             `kv upgrade finish` first, or stop all nodes and start them on this version"
+        );
+        Err(Failure::new(Trouble::DataDirectory, message))
     }
 
     /// Returns the host's first member, which serves the HTTP port.

@@ -22,10 +22,7 @@ use super::{frames::InboundConnection, search};
 use crate::{
     access::{self, Attempt, EXCHANGE, Origin},
     admin::{membership, policy},
-    convert::{
-        FromPeer, batch_from_wire, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
-        message_count,
-    },
+    convert::{FromPeer, batch_from_wire, error_to_status, id_from_wire, id_to_wire, level_from_wire, message_count},
     net::{accept::connection::Connection, port::Port},
     shared::{
         Shared,
@@ -57,9 +54,6 @@ struct AcceptedPeer {
     admission: Admission,
     /// Whether the local node was bootstrapped at the time of the handshake.
     was_bootstrapped: bool,
-    /// Whether `--hold-level` was in effect on the local node at the time of the handshake. That flag keeps the
-    /// cluster's feature level from rising.
-    held_level: bool,
     /// The peer's start number and random run id, which identify the run of the peer's process that opened this
     /// connection.
     start: Start,
@@ -192,7 +186,7 @@ async fn handshake_response(
                 start: start.number,
                 run: start.run,
                 earlier: starts::earlier_to_wire(earlier),
-                level: level_to_wire(shared.peering.advertised_level()),
+                level: shared.identity.level.0,
                 takes_frames: true,
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
@@ -299,17 +293,12 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     }
 
     let level = level_from_wire(hello.level);
-    identity::check_level(node, level, shared.peering.level_needed()).map_err(refusal_to_wire)?;
+    // A new cluster starts at this build's level, so all of its initial members must support that level.
+    let is_bootstrapping = own.is_none() && hello.cluster.is_empty();
+    let needed = if is_bootstrapping { shared.identity.level } else { shared.peering.level_needed() };
+    identity::check_level(node, level, needed).map_err(refusal_to_wire)?;
     let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map_or_default(Incarnation);
-    Ok(AcceptedPeer {
-        node,
-        admission,
-        was_bootstrapped: own.is_some(),
-        held_level: shared.peering.hold.holds(),
-        start: introduction.start,
-        incarnation,
-        level,
-    })
+    Ok(AcceptedPeer { node, admission, was_bootstrapped: own.is_some(), start: introduction.start, incarnation, level })
 }
 
 /// Validates a peer's handshake against the local node's state, and returns which kinds of messages to accept from the
@@ -351,11 +340,7 @@ fn refusal_to_wire(refused: Refusal) -> v1::PeerRefusal {
         Refusal::OlderCopy { .. } => v1::RefusalReason::OlderCopy,
         Refusal::StillRuns { .. } => v1::RefusalReason::StillRuns,
     };
-    v1::PeerRefusal {
-        is_removed: matches!(refused, Refusal::Removed { .. }),
-        level_needed: if let Refusal::OlderBuild { needed, .. } = refused { needed.0 } else { 0 },
-        ..refusal(reason, refused.to_string())
-    }
+    v1::PeerRefusal { is_removed: matches!(refused, Refusal::Removed { .. }), ..refusal(reason, refused.to_string()) }
 }
 
 fn refusal(reason: v1::RefusalReason, message: String) -> v1::PeerRefusal {
@@ -438,8 +423,6 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
         () = shared.peering.starts.until_replaced(peer.node, peer.start), if is_member => {}
         () = shared.view.until_not_member(peer.node, peer.incarnation), if is_member => {}
         () = shared.peering.until_too_old(peer.level) => {}
-        // The peer learns this build's real level from the next handshake response.
-        () = shared.peering.hold.until_released(), if peer.held_level => {}
         // A handshake that was accepted before bootstrap must be repeated, even if bootstrap completed before this task
         // started.
         () = shared.identity.until_bootstrapped(), if !peer.was_bootstrapped => {}

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::link::{HandshakeResult, Link, LinkError};
 use crate::{
-    convert::{id_to_wire, level_to_wire},
+    convert::id_to_wire,
     net::dial::PingFrequency,
     shared::{Shared, peering::directory_starts as starts},
 };
@@ -78,7 +78,7 @@ fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
         start: own.start.number,
         run: own.start.run,
         earlier: starts::earlier_to_wire(own.earlier),
-        level: level_to_wire(shared.peering.advertised_level()),
+        level: shared.identity.level.0,
         life: cluster_incarnation.number,
         life_run: cluster_incarnation.run,
         address: shared.view.addresses.own.clone(),

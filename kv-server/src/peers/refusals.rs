@@ -5,7 +5,6 @@ use std::sync::Mutex;
 use kv_core::{
     bootstrap::{BootstrapMessage, BootstrapRefusal},
     identity::{self, RefusalKind},
-    level::Level,
     types::{ClusterId, Incarnation, MapVersion, NodeId},
 };
 use kv_proto::v1;
@@ -32,12 +31,6 @@ impl HandshakeRefusals {
     /// Handles a peer's rejection of this node's handshake, and returns the reason to report for the failed connection.
     /// Some rejections cause this node to stop.
     pub(super) fn on_refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> LinkError {
-        // The peer's advice to upgrade this node would be wrong here: the next handshake advertises the build's real
-        // level.
-        if shared.peering.hold.release_if_level_rose(shared.peering.level_needed(), Level(refusal.level_needed)) {
-            return "the cluster's level has risen".into();
-        }
-
         let kind = match refusal.reason() {
             v1::RefusalReason::Wiped | v1::RefusalReason::NotAMember => RefusalKind::Banned,
             v1::RefusalReason::OlderCopy => RefusalKind::OlderCopy,

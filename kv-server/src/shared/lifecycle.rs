@@ -18,7 +18,6 @@ use crate::support::{clock, stop::StopSignal};
 pub(crate) struct Lifecycle {
     stop: Arc<StopSignal>,
     is_stop_announced: AtomicBool,
-    is_exempt_from_readiness: AtomicBool,
     started: Time,
     unready: watch::Sender<Option<String>>,
     is_idle: watch::Sender<bool>,
@@ -36,7 +35,6 @@ impl Lifecycle {
         Self {
             stop: Arc::clone(stop),
             is_stop_announced: AtomicBool::new(false),
-            is_exempt_from_readiness: AtomicBool::new(false),
             started: clock::now(),
             unready: watch::Sender::new(Some(STARTING.to_owned())),
             is_idle: watch::Sender::new(false),
@@ -60,17 +58,6 @@ impl Lifecycle {
         self.unready.borrow().clone()
     }
 
-    /// Excludes this node from the readiness check of its server process, which runs several nodes. The exemption ends
-    /// when the node first becomes ready.
-    pub(crate) fn exempt_from_readiness(&self) {
-        self.is_exempt_from_readiness.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns the reason this node keeps its process from being ready, or `None` if the node is ready or exempt.
-    pub(crate) fn unready_for_host(&self) -> Option<String> {
-        self.unready().filter(|_| !self.is_exempt_from_readiness.load(Ordering::Relaxed))
-    }
-
     /// Subscribes to changes in readiness. The value is the reason the node is not ready, or `None` if it is ready.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<String>> {
         self.unready.subscribe()
@@ -79,7 +66,6 @@ impl Lifecycle {
     /// Sets the reason the node is not ready, or marks it ready if `reason` is `None`. Once a shutdown was requested or
     /// announced, the reason is always that the node is stopping.
     pub(crate) fn set_unready(&self, reason: Option<String>) {
-        self.is_exempt_from_readiness.fetch_and(reason.is_some(), Ordering::Relaxed);
         let stops = self.is_stop_announced.load(Ordering::Relaxed) || self.stop.ending().is_some();
         let reason = if stops { Some("the node is shutting down".to_owned()) } else { reason };
         self.unready.send_if_modified(|current| {

@@ -127,7 +127,7 @@ impl Shared {
     /// Returns the reason some node in this process is not ready, or `None` if all are ready. Must be called on the
     /// process's first node.
     pub(crate) fn host_unready(&self) -> Option<String> {
-        let extra_member_reason = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready_for_host()?) {
+        let extra_member_reason = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready()?) {
             (NodeId(0), reason) => Some(format!("a new member: {reason}")),
             (member, reason) => Some(format!("member {member}: {reason}")),
         };

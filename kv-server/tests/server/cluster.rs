@@ -23,10 +23,7 @@ async fn unary(cluster: &TestCluster, node: u64) -> KvClient<Channel> {
 
 #[tokio::test]
 async fn a_stream_answers_every_operation_and_requires_a_handshake() {
-    // Stay at the first feature level. At higher levels, requests are routed by key alone and never fail with a stale
-    // epoch.
-    let first_level = |config: &mut kv_server::Config| config.settings.level = kv_core::level::Level::FIRST;
-    let cluster = TestCluster::start_with(1, None, first_level).await.unwrap();
+    let cluster = TestCluster::start(1).await.unwrap();
     let mut unary = unary(&cluster, 1).await;
     let message = |message| v1::BatchRequestMessage { message: Some(message) };
     let batch = |ops| message(v1::batch_request_message::Message::Batch(v1::BatchRequest { ops }));
@@ -45,7 +42,7 @@ async fn a_stream_answers_every_operation_and_requires_a_handshake() {
     assert_eq!(answers.message().await.unwrap_err().code(), Code::InvalidArgument);
 
     let nothing = v1::Op { operation: None, ..op(4, 1, 1, "") };
-    let ops = vec![op(1, 99, 1, "a"), op(2, 1, 77, "a"), op(3, 1, 1, ""), nothing];
+    let ops = vec![op(1, 99, 1, "a"), op(2, 99, 77, "a"), op(3, 1, 1, ""), nothing];
     let mut answers = unary.batch(tokio_stream::iter([hello, batch(ops)])).await.unwrap().into_inner();
     let mut kinds = std::collections::BTreeMap::new();
     while let Some(answer) = answers.message().await.unwrap() {
@@ -57,7 +54,7 @@ async fn a_stream_answers_every_operation_and_requires_a_handshake() {
         }
     }
     assert_eq!(kinds.len(), 4, "{kinds:?}");
-    assert_eq!(kinds[&2], v1::ErrorKind::StaleEpoch);
+    assert_eq!(kinds[&2], v1::ErrorKind::NoQuorum);
     assert_eq!((kinds[&3], kinds[&4]), (v1::ErrorKind::Invalid, v1::ErrorKind::Invalid));
 }
 

@@ -45,6 +45,16 @@ async fn map(cluster: &TestCluster, node: u64) -> v1::ShardMap {
     admin(cluster, node).await.topology(v1::TopologyRequest::default()).await.unwrap().into_inner().map.unwrap()
 }
 
+/// Restarts each of the nodes with the newest feature level.
+async fn upgrade(cluster: &mut TestCluster, nodes: std::ops::RangeInclusive<u64>) {
+    for node in nodes {
+        cluster.kill(node).unwrap();
+        cluster.configure(node, |config| config.settings.level = Level::NEWEST).unwrap();
+        cluster.restart(node).unwrap();
+    }
+    ready(cluster).await;
+}
+
 async fn until_level(cluster: &TestCluster, node: u64, level: u32) {
     until(|| async { (map(cluster, node).await.level == level).then_some(()) }).await;
 }
@@ -97,26 +107,12 @@ async fn move_to(cluster: &TestCluster, shard: u64, nodes: &[u64]) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterwards() {
-    let older = |config: &mut Config| config.settings.level = Level::FIRST;
-    let mut cluster = cluster(3, |config| {
-        if config.node == NodeId(3) {
-            older(config);
-        }
-    })
-    .await;
+    let older = |config: &mut Config| config.settings.level = Level::SERVED_MIN;
+    let mut cluster = cluster(3, older).await;
     let client = cluster.client().await.unwrap();
+    upgrade(&mut cluster, 1..=2).await;
     write_all(&client, 0..10).await;
-    let refused = admin(&cluster, 1).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
-    assert!(refused.message().contains("nodes 3 are unresponsive, or run an older version"), "{refused}");
-    // The joining node waits, and reports which node it is waiting for.
-    let (reason, mut reasons) = tokio::sync::mpsc::unbounded_channel();
-    tokio::select! {
-        joined = cluster.join_with(|_| {}, |waits| drop(reason.send(waits.to_owned()))) => panic!("{joined:?}"),
-        () = async {
-            while !reasons.recv().await.unwrap().contains("nodes 3 are unresponsive, or run an older version") {}
-        } => {}
-    }
-    assert_eq!(map(&cluster, 1).await.level, Level::FIRST.0);
+    assert_eq!(map(&cluster, 1).await.level, Level::SERVED_MIN.0);
 
     cluster.kill(3).unwrap();
     cluster.configure(3, |config| config.settings.level = Level::NEWEST).unwrap();
@@ -126,7 +122,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     }
     ready(&cluster).await;
     write_all(&client, 10..20).await;
-    let joined = cluster.join_with(|config| config.settings.level = Level::MEMBERS, |_| {}).await;
+    let joined = cluster.join_with(|config| config.settings.level = Level::SERVED_MIN, |_| {}).await;
     assert!(joined.unwrap_err().message.contains("upgrade it"));
     // The older build can no longer read the data directory, and leaves it unchanged.
     cluster.kill(3).unwrap();
@@ -142,16 +138,11 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_unresponsive_older_node_may_be_left_out_and_must_upgrade_when_it_returns() {
-    let mut cluster = cluster(3, |config| {
-        if config.node == NodeId(3) {
-            config.settings.level = Level::FIRST;
-        }
-    })
-    .await;
+    let mut cluster = cluster(3, |config| config.settings.level = Level::SERVED_MIN).await;
+    upgrade(&mut cluster, 1..=2).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     cluster.kill(3).unwrap();
-    // Retry until the other nodes agree to continue without node 3.
     until(|| async {
         let mut admin = admin(&cluster, 1).await;
         admin.change_node(change(3, v1::Standing::Leaving)).await.ok()

@@ -246,6 +246,7 @@ mod tests {
         });
         let record = BootstrapRecord {
             placement: Default::default(),
+            level: Default::default(),
             members: members.into(),
             shards: 4,
             replication: 2,

@@ -24,12 +24,6 @@ pub fn id_from_wire(bytes: &[u8], what: &str) -> Result<u128, Error> {
     }
 }
 
-/// Encodes the feature level of a build or cluster. The first level is encoded as 0 (unset), for compatibility with
-/// builds from before feature levels were introduced.
-pub fn level_to_wire(level: Level) -> u32 {
-    if level == Level::FIRST { 0 } else { level.0 }
-}
-
 /// Decodes a feature level. 0 (unset) decodes as the first level.
 pub fn level_from_wire(level: u32) -> Level {
     Level(level.max(Level::FIRST.0))

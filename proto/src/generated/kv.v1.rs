@@ -923,8 +923,7 @@ pub struct StatusResponse {
     /// The cluster's last backup and restore. Set only by the meta shard's leader.
     #[prost(message, optional, tag = "21")]
     pub backups: ::core::option::Option<BackupNotes>,
-    /// Whether the node prevents the cluster's feature level from rising. This is the case if the node was started with
-    /// `--hold-level`, or if its replica of the meta shard records that an administrator has put upgrades on hold.
+    /// Whether the node's replica of the meta shard records that an administrator has put upgrades on hold.
     #[prost(bool, tag = "29")]
     pub holds_level: bool,
     /// The values in effect on this node for the settings that can change at runtime.
@@ -1432,8 +1431,7 @@ pub mod change_policy_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Change {
         /// If true, starts an upgrade hold, which keeps the cluster's feature level from rising. If false, releases the
-        /// hold, and also overrides the receiving node's `--hold-level` flag. Overriding the flag works at any feature
-        /// level.
+        /// hold.
         #[prost(bool, tag = "1")]
         HoldLevel(bool),
         /// Adds a host pattern. In a cluster that uses TLS, new nodes on any matching host are then allowed to join. The
@@ -1993,7 +1991,6 @@ pub mod cluster_client {
         }
         /// Reads or changes the cluster policy, which consists of the upgrade hold (which keeps the feature level from
         /// rising), the host patterns that are allowed to join, and the cluster-wide settings. Can be sent to any node.
-        /// Requires cluster feature level 3. Below that level, a read returns an empty policy.
         pub async fn change_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangePolicyRequest>,
@@ -2119,7 +2116,6 @@ pub mod cluster_server {
         ) -> std::result::Result<tonic::Response<super::InviteResponse>, tonic::Status>;
         /// Reads or changes the cluster policy, which consists of the upgrade hold (which keeps the feature level from
         /// rising), the host patterns that are allowed to join, and the cluster-wide settings. Can be sent to any node.
-        /// Requires cluster feature level 3. Below that level, a read returns an empty policy.
         async fn change_policy(
             &self,
             request: tonic::Request<super::ChangePolicyRequest>,
@@ -3515,8 +3511,7 @@ pub struct PutWithTtlRequest {
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
     /// Whether to preserve the key's current expiry time, if it has one. If the key does not exist, the put fails with
-    /// ERROR_KIND_CONFLICT. Such a put is always sync. A cluster below feature level 6 instead creates a key that never
-    /// expires.
+    /// ERROR_KIND_CONFLICT. Such a put is always sync.
     #[prost(bool, tag = "3")]
     pub keep_ttl: bool,
 }
@@ -3536,7 +3531,7 @@ pub struct RenewRequest {
     /// The session and sequence number that make the renewal safe to retry, as in PutRequest.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<SessionStamp>,
-    /// Whether to remove the key's TTL, so that the key never expires. Requires cluster feature level 3.
+    /// Whether to remove the key's TTL, so that the key never expires.
     #[prost(bool, tag = "5")]
     pub remove_ttl: bool,
 }
@@ -3556,7 +3551,7 @@ pub struct GetTtlResponse {
 /// ERROR_KIND_INVALID and changes nothing. An existing key keeps its expiry time.
 ///
 /// If the result would violate `at_least` or `at_most`, the request fails with ERROR_KIND_CONFLICT and changes nothing.
-/// `counter` in ErrorDetail then has the counter's value. Bounds require cluster feature level 6.
+/// `counter` in ErrorDetail then has the counter's value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IncrementRequest {
     /// The counter's key, if the increment has no bounds.
@@ -3653,8 +3648,8 @@ pub struct Mutation {
 /// which field is set.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactResponse {
-    /// Identifies the increment or put for which the transaction was refused. Unset for other outcomes, for topic
-    /// commands, and below cluster feature level 6.
+    /// Identifies the increment or put for which the transaction was refused. Unset for other outcomes, and for
+    /// topic commands.
     #[prost(message, optional, tag = "5")]
     pub refused_write: ::core::option::Option<RefusedWrite>,
     /// Whether the transaction committed and, if not, why.
@@ -3843,8 +3838,7 @@ pub mod topic_command {
         /// `has_more`. Must be true.
         #[prost(bool, tag = "11")]
         Sweep(bool),
-        /// Appends messages like `append`, but with a delay or a deduplication id. This action and all actions with higher
-        /// field numbers require cluster feature level 4.
+        /// Appends messages like `append`, but with a delay or a deduplication id.
         #[prost(message, tag = "12")]
         Publish(super::TopicPublish),
         /// Atomically marks these deliveries as failed.
@@ -3863,8 +3857,7 @@ pub mod topic_command {
         #[prost(message, tag = "17")]
         Cancel(super::TopicCancellation),
         /// Makes the consumer group skip its messages below this offset, as if it had acknowledged them. Dead-lettered
-        /// messages, in-flight deliveries, and retries that are waiting for their delay are not affected. Requires cluster
-        /// feature level 5.
+        /// messages, in-flight deliveries, and retries that are waiting for their delay are not affected.
         #[prost(uint64, tag = "18")]
         Skip(u64),
     }
@@ -4948,7 +4941,6 @@ pub mod kv_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Opens, renews or closes a snapshot, or reads a single key from it. Use Scan to read a range from a snapshot.
-        /// Requires cluster level 5.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
@@ -5197,7 +5189,6 @@ pub mod kv_server {
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
         /// Opens, renews or closes a snapshot, or reads a single key from it. Use Scan to read a range from a snapshot.
-        /// Requires cluster level 5.
         async fn snapshot(
             &self,
             request: tonic::Request<super::SnapshotRequest>,
@@ -6078,8 +6069,8 @@ pub struct BackupStep {
     #[prost(uint64, tag = "5")]
     pub offset: u64,
     /// For a HOLD step: the maximum time to pause writes, in microseconds. The leader clamps the value to between 500 ms
-    /// and 10 s. From cluster feature level 5, the leader raises it within that range if the round-trip times between
-    /// nodes require a longer pause.
+    /// and 10 s. The leader raises it within that range if the round-trip times between nodes require
+    /// a longer pause.
     #[prost(uint64, tag = "6")]
     pub hold_micros: u64,
 }
@@ -6239,14 +6230,12 @@ pub enum BackupStepKind {
     /// being written by then, the result is `pending`.
     Prepare = 1,
     /// The shard's leader briefly pauses writes, including the commit or abort of cross-shard transactions, for a time
-    /// limited by `hold_micros`. From cluster feature level 5, the meta shard's leader handles this step for all shards:
+    /// limited by `hold_micros`. The meta shard's leader handles this step for all shards:
     /// it coordinates both the pause and the log entries at which the shards take the backup's checkpoint.
     Hold = 2,
     /// The shard's leader applies a checkpoint mark: the log entry at which all replicas take the backup's checkpoint.
-    /// Below cluster feature level 5, the leader first proposes that entry as part of this step.
     Mark = 3,
-    /// The shard's leader confirms that it has remained the leader, and has kept writes paused, since the HOLD step. Below
-    /// cluster feature level 5, this step also resumes writes.
+    /// The shard's leader confirms that it has remained the leader, and has kept writes paused, since the HOLD step.
     Prove = 4,
     /// The replica lists the files of the backup's checkpoint and retains them for one minute. Any replica can run this
     /// step. It responds within 20 s, and the result is `pending` if the checkpoint is not ready by then.
@@ -6887,7 +6876,7 @@ pub struct JoinRequest {
     /// Whether another node forwarded this request. A request is forwarded at most once.
     #[prost(bool, tag = "6")]
     pub forwarded: bool,
-    /// The highest feature level that the joining node's build supports. 0 (unset) means level 2.
+    /// The highest feature level that the joining node's build supports.
     #[prost(uint32, tag = "7")]
     pub level: u32,
     /// Whether the joining node should replace an unresponsive member that has the same address.
@@ -6981,8 +6970,7 @@ pub struct PeerHello {
     /// them to detect an outdated copy of the directory.
     #[prost(message, repeated, tag = "9")]
     pub earlier: ::prost::alloc::vec::Vec<DirectoryStart>,
-    /// The highest feature level that the caller's build supports. While upgrades are on hold at the caller, this is
-    /// capped at the cluster's current level. 0 (unset) means level 1.
+    /// The highest feature level that the caller's build supports. 0 (unset) means level 1.
     #[prost(uint32, tag = "10")]
     pub level: u32,
     /// The number of times the caller's cluster was recovered from a loss of quorum, also called the cluster's incarnation
@@ -7049,8 +7037,7 @@ pub struct PeerWelcome {
     /// detect an outdated copy of the directory.
     #[prost(message, repeated, tag = "7")]
     pub earlier: ::prost::alloc::vec::Vec<DirectoryStart>,
-    /// The highest feature level that the callee's build supports. While upgrades are on hold at the callee, this is
-    /// capped at the cluster's current level. 0 (unset) means level 1.
+    /// The highest feature level that the callee's build supports. 0 (unset) means level 1.
     #[prost(uint32, tag = "8")]
     pub level: u32,
     /// Whether the callee's peer port also accepts connections that send the Exchange call's messages as plain
@@ -7088,10 +7075,6 @@ pub struct PeerRefusal {
     /// For REFUSAL_REASON_NOT_A_MEMBER: whether the caller was a member, and was removed.
     #[prost(bool, tag = "4")]
     pub is_removed: bool,
-    /// The feature level that the cluster requires, if the caller was rejected because it advertised a lower one.
-    /// Otherwise 0.
-    #[prost(uint32, tag = "5")]
-    pub level_needed: u32,
 }
 /// A batch of peer messages, in the order in which they were sent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -8636,8 +8619,6 @@ pub struct TopicSettings {
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The retry delay after the first failed delivery attempt, in milliseconds. It doubles with each subsequent failure.
     /// 0 (unset) means 10,000.
-    ///
-    /// This field and all fields with higher numbers require cluster feature level 4.
     #[prost(uint64, tag = "9")]
     pub backoff_ms_min: u64,
     /// Maximum retry delay after a failed delivery attempt, in milliseconds. 0 (unset) means the same as `backoff_ms_min`.
@@ -8933,14 +8914,13 @@ pub struct FailRequest {
     #[prost(string, repeated, tag = "3")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The reason for the failure. If a message is dead-lettered, the consumer group stores the first 200 bytes of the
-    /// reason. Clusters below feature level 4 don't store it.
+    /// reason.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
     /// The delay before the messages can be redelivered, in milliseconds. If unset, the topic's backoff applies.
     #[prost(uint64, optional, tag = "5")]
     pub retry_after_ms: ::core::option::Option<u64>,
-    /// Whether to dead-letter the messages immediately, even if they have delivery attempts left. Requires cluster feature
-    /// level 4.
+    /// Whether to dead-letter the messages immediately, even if they have delivery attempts left.
     #[prost(bool, tag = "6")]
     pub dead: bool,
 }
@@ -9168,8 +9148,8 @@ pub mod topics_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Topics", "Publish"));
             self.inner.unary(req, path, codec).await
         }
-        /// Publishes messages like Publish, with an optional delay or deduplication id. Both options require cluster feature
-        /// level 4. With an id, a retry does not store the messages again.
+        /// Publishes messages like Publish, with an optional delay or deduplication id. With an id, a retry does
+        /// not store the messages again.
         pub async fn publish_with(
             &mut self,
             request: impl tonic::IntoRequest<super::PublishWithRequest>,
@@ -9331,8 +9311,8 @@ pub mod topics_server {
             &self,
             request: tonic::Request<super::PublishRequest>,
         ) -> std::result::Result<tonic::Response<super::PublishResponse>, tonic::Status>;
-        /// Publishes messages like Publish, with an optional delay or deduplication id. Both options require cluster feature
-        /// level 4. With an id, a retry does not store the messages again.
+        /// Publishes messages like Publish, with an optional delay or deduplication id. With an id, a retry does
+        /// not store the messages again.
         async fn publish_with(
             &self,
             request: tonic::Request<super::PublishWithRequest>,

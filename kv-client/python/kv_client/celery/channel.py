@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from kombu.transport import virtual
 from kombu.utils import json
 
-from kv_client import Conflict, Consumer, Delivery, Invalid, KvError, NotFound, Topic
+from kv_client import Conflict, Consumer, Delivery, KvError, NotFound, Topic
 from kv_client._sync.consumers import hand_out
 from kv_client.celery import dead, revocations
 from kv_client.celery.calls import PAUSE_SECS, Feed, Verdict
@@ -339,8 +339,5 @@ def _declare_dead(queue: str, delivery: Delivery, reason: str) -> None:
     logger.error("the message at offset %d of the queue %r is not delivered: %s", delivery.offset, queue, reason)
     try:
         delivery.fail(reason, dead=True)
-    except Invalid:
-        # Clusters below feature level 4 reject this. There, the message is redelivered until it runs out of attempts.
-        pass
     except KvError as error:
         logger.warning("that message will be redelivered, since it can't be declared dead: %s", error)

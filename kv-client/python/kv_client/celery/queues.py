@@ -28,7 +28,6 @@ from kv_client import (
     Client,
     Conflict,
     DiskFull,
-    Invalid,
     NotFound,
     OutcomeUnknown,
     Topic,
@@ -53,8 +52,6 @@ _SWEPT_MAX = 16
 # How long a full disk is assumed to stay full. After that, a probe write with a short timeout checks again.
 FULL_DISK_PAUSE_SECS = 5
 _PROBE_SECS = 0.5
-# Prefix of a lease's value. Publishers of release 0.1.7 poll for a chord's results if a worker's lease doesn't have it.
-_COUNTS_CHORDS = "counts chords "
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,18 +185,10 @@ class Queues:
         return (status.messages if group is None else group.waiting) + status.delayed
 
     def purge(self, queue: str) -> int:
-        topic = self.topic(queue)
         try:
-            return topic.purge()
+            return self.topic(queue).purge()
         except NotFound:
             return 0
-        except Invalid:
-            # Clusters below feature level 4 don't support purging, so claim and acknowledge the messages instead.
-            purged = 0
-            with topic.consume(GROUP) as consumer:
-                while deliveries := consumer.claim(128):
-                    purged += len(deliveries) - len(topic.group(GROUP).ack(deliveries))
-            return purged
 
     def delete(self, queue: str, exchanges: Iterable[str] | None = None) -> None:
         """Deletes a queue and its bindings. Unless `exchanges` is given, finding the bindings scans all shards."""
@@ -272,7 +261,7 @@ class Queues:
         name = self._row(queue) + holder
         with repeatable():
             # A native guard is released in the background when it is dropped, so an outage can't block closing.
-            lease = run(_native.lock(self.kv._native, name, ttl=self.lease, wait=0, value=_COUNTS_CHORDS + holder))
+            lease = run(_native.lock(self.kv._native, name, ttl=self.lease, wait=0, value=holder))
             self.kv.put(self._row(queue), b"")
         return lease
 

@@ -2,11 +2,7 @@
 
 import json
 import os
-import shutil
-import socket
-import subprocess
-from contextlib import ExitStack, closing
-from datetime import UTC, datetime, timedelta
+from contextlib import closing
 
 import kombu
 import pytest
@@ -14,11 +10,10 @@ from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery_app import make_app
 from kombu.asynchronous import Hub
 from kombu.exceptions import OperationalError
-from support import PATIENCE, REPOSITORY, until
+from support import PATIENCE, until
 
 import kv_client
-from kv_client import Denied, Full, Invalid, OutcomeUnknown, Unavailable
-from kv_client.testing.cluster import _find_server
+from kv_client import Denied, Full, OutcomeUnknown, Unavailable
 
 
 @pytest.fixture
@@ -269,40 +264,3 @@ def test_the_child_of_a_fork_leaves_the_messages_to_its_parent(shared_cluster, n
         assert os.waitpid(child, 0)[1] == 0
         assert kv_client.Client(shared_cluster.url).topic(f"{name}.jobs").consume("workers").claim() == []
         message.ack()
-
-
-@pytest.fixture
-def older_cluster(tmp_path):
-    """The URL of two nodes of three, on directories that release 0.1.2 has written. They are held at level 3."""
-    shutil.unpack_archive(REPOSITORY / "tests/system/releases/0.1.2/hosts.tar.gz", tmp_path)
-    with ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
-        *clients, one, two, three = (f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners)
-
-    with ExitStack() as stack:
-        for node, client in enumerate(clients, 1):
-            flags = [f"--node={node}", f"--cluster=1={one},2={two},3={three}", f"--client={client}", "--shards=4"]
-            flags += [f"--data={tmp_path}/{node}", "--http=127.0.0.1:0", "--hold-level", "--log-level=error"]
-            server = stack.enter_context(subprocess.Popen([_find_server(), "serve", *flags], stdout=subprocess.DEVNULL))
-            stack.callback(server.kill)
-
-        url = f"kv://{','.join(clients)}"
-        kv_client.Client(url, timeout=PATIENCE).count()
-        yield url
-
-
-def test_at_level_3_only_a_delay_fails(older_cluster):
-    kv = kv_client.Client(older_cluster)
-    with kombu.Connection(older_cluster) as connection:
-        queue = connection.SimpleQueue("jobs")
-        kv.topic("celery.jobs").publish("no envelope")
-        for body in ("one", "two"):
-            queue.put(body)
-
-        eta = datetime.now(UTC) + timedelta(hours=1)
-        with pytest.raises(Invalid, match="upgrade"):
-            queue.put("later", headers={"task": "work", "eta": eta.isoformat()})
-
-        queue.get_nowait().ack()
-        assert queue.clear() == 1
-    until(lambda: depth(kv) == 1)

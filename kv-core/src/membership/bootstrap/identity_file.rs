@@ -14,6 +14,7 @@ use crate::{
     membership::bootstrap::{BootstrapRecord, Placement},
     model::{
         codec::{CodecError, Reader, put_bytes, put_option, put_u8, put_u32, put_u64, put_u128, put_varint},
+        level::Level,
         types::{Incarnation, NodeId},
     },
     storage::disk::{DiskError, FileDisk},
@@ -33,6 +34,9 @@ pub(super) const JOINER_FORMAT: u32 = 2;
 /// the content says whether the node is an initial member or joined later. The separate number makes release 0.1.1
 /// report an unsupported format, rather than a corrupt bootstrap record.
 const FORMAT_BY_ZONES: u32 = 3;
+/// The lowest format number of an identity file whose bootstrap record has a level. The layout is that of
+/// [`FORMAT_BY_ZONES`]. A higher level is used as the format number, so that older builds report an unsupported format.
+const FORMAT_WITH_LEVEL: u32 = 7;
 /// The path of the identity file, relative to the data directory.
 pub const IDENTITY_PATH: &str = "identity";
 /// The magic number at the start of the identity file.
@@ -150,7 +154,7 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
     }
 
     match content.first().copied().map(u32::from) {
-        _ if format != FORMAT_BY_ZONES => Ok(Some((format, content))),
+        _ if format != FORMAT_BY_ZONES && format < FORMAT_WITH_LEVEL => Ok(Some((format, content))),
         Some(format @ (INITIAL_MEMBER_FORMAT | JOINER_FORMAT)) => Ok(Some((format, content.slice(1..)))),
         _ => Err(IdentityError::Damaged),
     }
@@ -172,10 +176,14 @@ pub(super) fn write(
 ) -> Result<(), DiskError> {
     let mut bytes = Vec::new();
     put_u64(&mut bytes, MAGIC);
-    // Release 0.1.1 can't read a record with zone-aware placement. A separate format number makes it report an unknown
-    // format instead of corruption.
-    if record.is_some_and(|record| record.placement == Placement::ByZones) {
-        put_u32(&mut bytes, FORMAT_BY_ZONES);
+    // A build that can't decode the record must report an unknown format instead of corruption.
+    let outer_format = match record {
+        Some(record) if record.level > Level::FIRST => Some(record.level.0.max(FORMAT_WITH_LEVEL)),
+        Some(record) if record.placement == Placement::ByZones => Some(FORMAT_BY_ZONES),
+        _ => None,
+    };
+    if let Some(outer_format) = outer_format {
+        put_u32(&mut bytes, outer_format);
         put_bytes(&mut bytes, &[&[format as u8], content].concat());
     } else {
         put_u32(&mut bytes, format);

@@ -38,15 +38,8 @@ pub struct Announcement {
     /// The incarnation (data directory id) of the lowest-id member, which coordinates the bootstrap. The sender has
     /// promised to accept a bootstrap record only from that incarnation. `None` if it hasn't made that promise yet.
     pub lowest: Option<Incarnation>,
-    /// A flag whose meaning depends on whether the sender coordinates the bootstrap, which the member with the lowest
-    /// id does.
-    ///
-    /// The coordinator sets it to ask the receiver to accept a bootstrap record only from the coordinator's current
-    /// data directory. It does so once all other members have announced that they are not bootstrapped.
-    ///
-    /// Any other member sets it to signal support for [zone-aware placement](super::Placement::ByZones). A separate
-    /// field would make releases 0.1.0 and 0.1.1 reject the message, whereas they neither set nor read this flag in
-    /// that direction.
+    /// Whether the receiver should accept a bootstrap record only from the sender's current data directory. Only the
+    /// member with the lowest id sets this, once all other members have announced that they are not bootstrapped.
     pub bind: bool,
     /// The sender's failure domain.
     pub zone: String,

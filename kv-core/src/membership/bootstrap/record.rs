@@ -16,7 +16,7 @@ use crate::{
         error::Error,
         level::Level,
         ring::{RING_VERSION, arcs},
-        shard_map::{ADDRESS_BYTES_MAX, NodeDescription, ReplicaPlace, ShardMap, ShardRow, rows::decode_text},
+        shard_map::{ADDRESS_BYTES_MAX, Members, NodeDescription, ReplicaPlace, ShardMap, ShardRow, rows::decode_text},
         types::{ClusterId, Durability, Epoch, Incarnation, META_SHARD, MapVersion, NodeId, ReplicaId, ShardId},
     },
 };
@@ -144,16 +144,14 @@ pub struct Member {
     pub weight: u32,
 }
 
-/// The algorithm that places a new cluster's shards on its initial members. It is encoded as the bootstrap record's
-/// format number.
+/// The algorithm that places a new cluster's shards on its initial members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
     /// Places replicas with [`place`], which puts load balance first. No node gets more than its share of the replicas,
     /// even if that leaves a quorum of some shard in a single zone.
     #[default]
     ByLoad,
-    /// Spreads each shard's replicas across zones using [`place_by_zones`]. All initial members must support the
-    /// feature level [`Level::ZONE_PLACEMENT`](crate::model::level::Level::ZONE_PLACEMENT).
+    /// Spreads each shard's replicas across zones using [`place_by_zones`].
     ByZones,
 }
 
@@ -171,6 +169,8 @@ pub struct BootstrapRecord {
     pub durability: Durability,
     /// The algorithm that places the initial shards on the members.
     pub placement: Placement,
+    /// The feature level at which the cluster starts. It is [`Level::FIRST`] in the records of releases up to 0.1.8.
+    pub level: Level,
 }
 
 impl BootstrapRecord {
@@ -227,13 +227,17 @@ impl BootstrapRecord {
                 replicas: nodes.into_iter().map(&mut replica).collect(),
             })
             .collect();
-        ShardMap { version: MapVersion(0), nodes, shards, ..ShardMap::default() }
+        ShardMap { version: MapVersion(0), nodes, shards, members: Members { level: self.level, ..Members::default() } }
     }
 
     /// Encodes the record, for storing on disk and for sending to other members.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
+        if self.level > Level::FIRST {
+            put_u8(&mut out, FORMAT_WITH_LEVEL);
+            put_varint(&mut out, u64::from(self.level.0));
+        }
         put_u8(&mut out, if self.placement == Placement::ByZones { FORMAT_BY_ZONES } else { FORMAT });
         put_varint(&mut out, u64::from(RING_VERSION));
         put_varint(&mut out, u64::from(self.shards));
@@ -263,10 +267,17 @@ impl BootstrapRecord {
         }
 
         let mut reader = Reader::new(bytes.slice(..length));
-        let placement = match reader.u8()? {
+        let (level, format) = match reader.u8()? {
+            FORMAT_WITH_LEVEL => match Level::decode(&mut reader)? {
+                level if level > Level::FIRST && level <= Level::NEWEST => (level, reader.u8()?),
+                _ => return Err(CodecError("a bootstrap record of a known level")),
+            },
+            format => (Level::FIRST, format),
+        };
+        let placement = match format {
             FORMAT => Placement::ByLoad,
             FORMAT_BY_ZONES => Placement::ByZones,
-            _ => return Err(CodecError("a bootstrap record of format 1 or 2")),
+            _ => return Err(CodecError("a bootstrap record of a known format")),
         };
         if reader.varint()? != u64::from(RING_VERSION) {
             return Err(CodecError("a bootstrap record of ring version 1"));
@@ -291,7 +302,7 @@ impl BootstrapRecord {
         if !ascending || !weighted || settings.check().is_err() {
             return Err(CodecError("a bootstrap record within its bounds"));
         }
-        Ok(Self { members, shards, replication, durability, placement })
+        Ok(Self { members, shards, replication, durability, placement, level })
     }
 }
 
@@ -304,6 +315,8 @@ pub fn configuration(row: &ShardRow) -> Configuration {
 
 const FORMAT: u8 = 1;
 const FORMAT_BY_ZONES: u8 = 2;
+/// The format of a record whose level is above the first. The level follows, and then the record in format 1 or 2.
+const FORMAT_WITH_LEVEL: u8 = 3;
 const HASH_BYTES: usize = 8;
 
 fn durability_byte(durability: Durability) -> u8 {
@@ -350,7 +363,14 @@ pub(crate) mod tests {
                 weight: 1,
             })
             .collect();
-        BootstrapRecord { members, shards, replication, durability: Durability::Sync, placement: Placement::ByLoad }
+        BootstrapRecord {
+            members,
+            shards,
+            replication,
+            durability: Durability::Sync,
+            placement: Placement::ByLoad,
+            level: Level::FIRST,
+        }
     }
 
     /// Returns a bootstrap record with zone-aware placement. Each letter of `zones` adds one member, in the zone named
@@ -393,6 +413,22 @@ pub(crate) mod tests {
         let hex = crate::model::codec::hex(&bytes);
         assert_eq!(hex, "01010c030001010b0000000000000000000000000000000b686f73742d313a373230310001a3409839d879a1b0");
         assert_eq!(record.cluster_id().to_string(), "716950792ea28751c7644af758b89bdc");
+    }
+
+    #[test]
+    fn a_level_precedes_the_earlier_encoding_and_reaches_the_initial_map() {
+        for first in [record(3, 12, 3), zoned("abc", 12, 3)] {
+            let record = BootstrapRecord { level: Level(7), ..first.clone() };
+            let content = |record: &BootstrapRecord| record.encode().slice(..record.encode().len() - HASH_BYTES);
+            assert_eq!(content(&record), [&[3, 7], &content(&first)[..]].concat());
+            assert_eq!(BootstrapRecord::decode(&record.encode()).as_ref(), Ok(&record));
+            assert_eq!(record.layout().members.level, Level(7));
+            assert_eq!(record.layout().shards, first.layout().shards);
+            assert_eq!(first.layout().members, Members::default());
+
+            let future = BootstrapRecord { level: Level(Level::NEWEST.0 + 1), ..first };
+            assert!(BootstrapRecord::decode(&future.encode()).is_err());
+        }
     }
 
     #[test]

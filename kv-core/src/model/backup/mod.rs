@@ -3,17 +3,13 @@
 //! A backup consists of one checkpoint per shard. Each checkpoint is taken at a log entry called a *mark*, and together
 //! the marks form a *cut*. Each step starts once all shards have responded to the previous step.
 //!
-//! | step | sent to | from level 5 | below level 5 |
-//! |---|---|---|---|
-//! | `Prepare` | each replica; the leader accepts | The leader stops proposing its own marks and splits, and waits for its last checkpoint. | Same. |
-//! | `Hold` | the leader | The meta shard's leader runs a cut as for a [snapshot](crate::snapshot), which appends all marks. | The leader stops proposing, and waits until it has applied its log. |
-//! | `Mark` | the leader | The leader waits until it has applied its mark. | The leader proposes the mark first. |
-//! | `Prove` | the leader | The leader waits until its hold and its leadership are confirmed. | The leader checks that the hold is still in effect, releases it, and confirms its leadership. |
-//! | `Offer` | each replica | The replica waits until the mark's checkpoint is confirmed, and retains its files. | Same. |
-//!
-//! From level 5, the marks represent a single point in time. Below level 5, leaders running older releases only hold
-//! back `Decide` and `Forget`. That still can't tear a transaction: every lock of a committed transaction was granted
-//! before the first mark, and in the backup it is either finished or still on its primary shard's commit list.
+//! | step | sent to | effect |
+//! |---|---|---|
+//! | `Prepare` | each replica; the leader accepts | The leader stops proposing its own marks and splits, and waits for its last checkpoint. |
+//! | `Hold` | the leader | The meta shard's leader runs a cut as for a [snapshot](crate::snapshot), which appends all marks at a single point in time. |
+//! | `Mark` | the leader | The leader waits until it has applied its mark. |
+//! | `Prove` | the leader | The leader waits until its hold and its leadership are confirmed. |
+//! | `Offer` | each replica | The replica waits until the mark's checkpoint is confirmed, and retains its files. |
 //!
 //! No step has a fixed time limit. A replica that is still waiting for a checkpoint responds with `Pending` and is sent
 //! the same step again, while `Renew` keeps the cut alive on the other replicas. The client measures its latency to the
@@ -73,9 +69,9 @@ pub enum BackupStep {
         /// [`HOLD_MICROS_MAX`].
         micros: u64,
     },
-    /// Proposes the Raft log entry (a *mark*) at which the shard's replicas take the backup's checkpoint.
+    /// Waits for the Raft log entry (a *mark*) at which the shard's replicas take the backup's checkpoint.
     Mark,
-    /// Ends the write pause that a backup requested with `Hold`, and confirms that the pause did not expire early.
+    /// Confirms that the write pause did not expire early, and that the replica was the leader throughout.
     Prove,
     /// Retains the files of the checkpoint at the given log index, so that the backup can read them.
     Offer(LogIndex),

@@ -244,17 +244,14 @@ impl fmt::Display for NoChangeReason {
                 "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \
                  lost, remove the node first: kv node remove {node}"
             ),
-            Self::TooManyNodes => {
-                f.write_str("the cluster is at its limit of members (1,024, or 100 below level 3); remove one first")
-            }
+            Self::TooManyNodes => f.write_str("the cluster is at its limit of members (1,024); remove one first"),
             Self::TooManyInvited => f.write_str("the cluster has 64 standing invitations; withdraw one first"),
 
             Self::InProgress => f.write_str(
                 "the shard is being split, or its replicas are being moved; `kv shard list` shows when that is done",
             ),
             Self::Indivisible => f.write_str(
-                "the shard can't be split: it is the meta shard or a single position, or the cluster has 16,384 shards \
-                 (4,096 below level 3)",
+                "the shard can't be split: it is the meta shard or a single position, or the cluster has 16,384 shards",
             ),
             Self::InvalidPlan => {
                 f.write_str("a shard needs replicas on one node at least, and at most one on each host")

@@ -286,6 +286,7 @@ mod tests {
             .collect();
         BootstrapRecord {
             placement: Default::default(),
+            level: Default::default(),
             members,
             shards: 4,
             replication: 3,

@@ -140,6 +140,7 @@ mod tests {
         let members = vec![member(1), member(300)];
         let map = BootstrapRecord {
             placement: Default::default(),
+            level: Default::default(),
             members,
             shards: 5,
             replication: 2,

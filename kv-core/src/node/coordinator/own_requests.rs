@@ -55,12 +55,7 @@ impl OwnRequests {
         self.submitted += 1;
         let id = RequestId::of_node(self.submitted);
         self.waiting.insert(id, requester);
-        match shards.peers.check_operation(&operation, cx.map.map()) {
-            Ok(()) => {
-                shards.submit(Request { id, shard, epoch: None, deadline: cx.now.plus_micros(micros), operation }, cx)
-            }
-            Err(error) => cx.reply(id, Err(error)),
-        }
+        shards.submit(Request { id, shard, epoch: None, deadline: cx.now.plus_micros(micros), operation }, cx);
     }
 
     /// Returns the number of internal requests submitted since the node started.

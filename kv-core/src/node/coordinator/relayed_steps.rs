@@ -12,7 +12,6 @@ use super::own_requests::PEER_STEP_TIMEOUT_MICROS;
 use crate::{
     model::{
         command::two_phase::{Step, StepAnswer, StepFailure},
-        level::Level,
         types::{NodeId, ShardId, Time},
     },
     node::{environment::view::NodeView, members::peers::Peers, replicas::Replicas},
@@ -67,8 +66,7 @@ impl RelayedSteps {
     /// Checks whether to relay a two-phase commit step through the node `from`. Relaying is needed when `from`
     /// redirected the step to a `leader` that this node can't reach.
     pub(super) fn should_relay(from: NodeId, leader: Option<NodeId>, peers: &Peers, view: NodeView<'_>) -> bool {
-        let is_leader_unreachable = from != view.node && leader.is_some_and(|leader| !peers.is_connected(leader));
-        is_leader_unreachable && view.level() >= Level::DETOURS
+        from != view.node && leader.is_some_and(|leader| !peers.is_connected(leader))
     }
 
     /// Forwards a two-phase commit step to the shard's leader, if `recipient` requests relaying and the leader is on

@@ -8,21 +8,20 @@ use super::{meta, peers::Peers};
 use crate::{
     model::{
         command::{ClusterCommand, Command},
+        error::{Error, ErrorKind, RETRY_LATER_MS},
         level::Level,
-        shard_map::CheckedMap,
         types::{META_SHARD, ShardId},
     },
     node::{environment::view::NodeView, replicas::Replicas},
     replica::Replica,
+    state::ShardState,
     storage::log::record::Recovered,
-    turn::{Context, batcher::Batcher, io::Output},
+    turn::{Context, io::Output},
 };
 
 /// Tracks the feature level that this node requires of its peers, and any pending increase of the cluster's level.
 #[derive(Debug)]
 pub(crate) struct Levels {
-    /// Whether the WAL was empty at startup, which means that no older build has run on this node.
-    is_first_start: bool,
     /// The feature level recorded in the WAL when the node started.
     log_level: Level,
     /// The higher cluster feature level that this node proposed as the meta shard's leader, or `None` if no increase is
@@ -30,77 +29,83 @@ pub(crate) struct Levels {
     raising: Option<Level>,
     /// The minimum feature level required of peers, as last passed to the IO layer that manages the connections.
     required: Level,
-    /// Whether this node is set to keep the cluster's feature level from rising. This local upgrade hold applies
-    /// regardless of the cluster-wide one in the meta shard.
-    is_held: bool,
 }
 
 impl Levels {
     /// Initializes feature level tracking from the WAL that was recovered at startup.
     pub(crate) fn new(log: &Recovered) -> Self {
-        Self {
-            is_first_start: log.shards.is_empty(),
-            log_level: log.level,
-            raising: None,
-            required: Level::FIRST,
-            is_held: false,
-        }
-    }
-
-    pub(crate) fn hold(&mut self, is_held: bool) {
-        self.is_held = is_held;
-    }
-
-    /// Checks whether this node knows of an upgrade hold, by which an operator keeps the cluster's level from rising.
-    pub(crate) fn is_held(&self, replicas: &Replicas) -> bool {
-        self.is_held || replicas.state(META_SHARD).is_some_and(|meta| meta.policy().holds_level)
+        Self { log_level: log.level, raising: None, required: Level::FIRST }
     }
 
     /// Recomputes the minimum feature level that peers must support, and notifies the IO layer if it changed.
     #[inline]
-    pub(crate) fn require(&mut self, map: &CheckedMap, batcher: &Batcher, outputs: &mut Vec<Output>) {
+    pub(crate) fn require(&mut self, cx: &mut Context<'_>) {
         // The shard map may lag behind the WAL. An entry with a higher level counts as soon as it is written or queued
         // for writing.
-        let known = map.map().members.level.max(self.log_level).max(batcher.level());
-        let required = known.max(self.raising.unwrap_or_default());
+        let known = cx.map.map().members.level.max(self.log_level).max(cx.outbox.batcher.level());
+        let required = known.max(self.raising.unwrap_or_default()).max(cx.settings.level_min());
         if required != self.required {
             self.required = required;
-            outputs.push(Output::RequireLevel(required));
+            cx.outputs.push(Output::RequireLevel(required));
         }
     }
 
     /// Proposes to raise the cluster's feature level, if this node leads the meta shard, all members run builds that
     /// support a higher level, and there is no upgrade hold.
+    ///
+    /// The raise to [`Level::SERVED_MIN`] waits for no member. Older builds are rejected anyway, and a dead member would
+    /// otherwise keep the cluster from serving.
     pub(crate) fn raise_cluster(&mut self, peers: &Peers, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let view = NodeView::of(cx);
         let present = view.level();
-        let is_due = !self.is_held(replicas) && meta::is_led_here(replicas) && present < view.settings.level;
+
+        // The meta shard of a new cluster has yet to store the initial shard map, which already has the cluster's level.
+        let meta_level = replicas.leading(META_SHARD).and_then(Replica::state).map(ShardState::level);
+        if meta_level == Some(Level::FIRST) && present > Level::FIRST {
+            return meta::propose(ClusterCommand::RaiseLevel { level: present, map: view.map.map().clone() }, replicas);
+        }
+
+        let is_due = !is_held(replicas) && meta::is_led_here(replicas) && present < view.settings.level;
 
         // Keep proposing a pending increase until the shard map reflects it, without checking the peers again.
         let begun = self.raising.take().filter(|level| is_due && *level > present);
-        let agreed = || peers.agreed_level(view).filter(|level| *level > present);
+        let agreed = || peers.agreed_level(view).or(Some(view.settings.level_min())).filter(|level| *level > present);
         let Some(level) = begun.or_else(|| is_due.then(agreed)?) else { return };
         debug_assert!(level <= view.settings.level, "a node proposes no level that its own build lacks");
         point!(LevelRaised if begun.is_none());
 
         // Disconnect peers with older builds first, because they could not decode the entry that raises the level.
         self.raising = Some(level);
-        self.require(cx.map, &cx.outbox.batcher, cx.outputs);
+        self.require(cx);
         debug_assert!(self.required >= level, "older peers are shut out before the raise is proposed");
 
         let mut map = view.map.map().clone();
-        // If an older build may have bootstrapped the cluster, its operator does not expect automatic changes, so they
-        // must be accepted first.
-        map.members.awaits_acceptance = peers.has_seen_older_build() || !self.is_first_start;
+        // This only takes effect at the first level, that of release 0.1.0. The operator of such a cluster does not expect
+        // automatic changes, so they must be accepted first.
+        map.members.awaits_acceptance = true;
         meta::propose(ClusterCommand::RaiseLevel { level, map }, replicas);
     }
 }
 
+/// Checks whether this node knows of an upgrade hold, by which an operator keeps the cluster's level from rising.
+fn is_held(replicas: &Replicas) -> bool {
+    replicas.state(META_SHARD).is_some_and(|meta| meta.policy().holds_level)
+}
+
+/// Returns the error for a request that needs the feature level `needed`, which the cluster has not reached.
+#[cold]
+pub(crate) fn too_low(needed: Level, replicas: &Replicas, view: NodeView<'_>) -> Error {
+    let problem = format!("this needs level {needed}, and the cluster is at level {}", view.level());
+    // A hold at a level that serves clients can last for days, so retries would only delay the error.
+    if view.level() >= view.settings.level_min() && is_held(replicas) {
+        return Error::invalid(format!("{problem}; end the hold with `kv upgrade finish`"));
+    }
+    let message = format!("{problem}; upgrade all nodes, and end any hold with `kv upgrade finish`");
+    Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))
+}
+
 /// Proposes to raise each data shard that this node leads to the cluster's feature `level`, if the shard is behind.
 pub(crate) fn raise_shards(level: Level, replicas: &mut Replicas) {
-    if level == Level::FIRST {
-        return;
-    }
     let is_behind = |replica: &&Replica| replica.leads() && replica.state().is_some_and(|state| state.level() < level);
     let behind: Vec<ShardId> = replicas.iter().filter(is_behind).map(Replica::shard).collect();
     for shard in behind.into_iter().filter(|shard| *shard != META_SHARD) {

@@ -21,7 +21,6 @@ use crate::{
     model::{
         command::ClusterCommand,
         configuration::Configuration,
-        level::Level,
         shard_map::ReplicaPlace,
         types::{BatchNumber, NodeId, ReplicaId, ShardId},
     },
@@ -207,7 +206,6 @@ impl ReplicaLifecycle {
     /// Reports to the meta shard the Raft groups whose membership differs from the shard map, and the removed replicas
     /// that no longer exist on this node.
     pub(crate) fn report(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
-        debug_assert!(view.level() >= Level::MEMBERS, "older builds can't read these reports");
         for shard in view.members().plans.keys().copied() {
             let Some((index, configuration)) =
                 replicas.get(shard).and_then(|replica| replica.unreported_configuration(view.map))

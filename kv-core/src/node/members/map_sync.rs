@@ -7,8 +7,8 @@
 //! polled too, if they send messages as members of a Raft group. If the map's description of this node is outdated, the
 //! node asks the meta shard to update it.
 //!
-//! Invariant: once membership can change, a map is only accepted from a node that, according to the local map, has a
-//! meta shard replica, or if two nodes send the same map. A node with a meta shard replica could modify the map anyway.
+//! Invariant: a map is only accepted from a node that, according to the local map, has a meta shard replica, or if two
+//! nodes send the same map. A node with a meta shard replica could modify the map anyway.
 //!
 //! Invariant: the map is only a routing hint. Whether a shard owns a key is determined by the shard's own state, which
 //! is checked when a write is applied and on every read.
@@ -17,7 +17,6 @@ use super::meta;
 use crate::{
     model::{
         command::Command,
-        level::Level,
         shard_map::{ADDRESS_BYTES_MAX, CheckedMap, MapChanges, NodeDescription, ShardMap},
         types::{META_SHARD, MapVersion, NodeId},
     },
@@ -144,9 +143,7 @@ impl MapSync {
         // The meta shard may have moved off all the nodes listed in the local map, so every other request may go to any
         // node.
         let mut nodes: Vec<NodeId> = match self.fetches % 2 {
-            0 if view.level() > Level::FIRST || !self.unknown_nodes.is_empty() => {
-                view.nodes().chain(self.unknown_nodes.iter().copied()).collect()
-            }
+            0 => view.nodes().chain(self.unknown_nodes.iter().copied()).collect(),
             _ => meta::nodes(view.map).collect(),
         };
         nodes.retain(|node| *node != view.node);
@@ -162,9 +159,8 @@ impl MapSync {
         newer.is_some_and(|state| self.install_map(&state.map().unwrap_or_else(|| self.initial_map_as_of(state)), map))
     }
 
-    /// Returns the bootstrap shard map, updated with the node descriptions from the meta shard's state. Until the
-    /// cluster's feature level allows membership changes, those descriptions are the only part of the map that can
-    /// change.
+    /// Returns the bootstrap shard map, updated with the node descriptions from the meta shard's state. Until that
+    /// state stores a map of its own, those descriptions are the only part of the map that can change.
     fn initial_map_as_of(&self, meta: &ShardState) -> ShardMap {
         let mut map = self.initial_map.clone();
         map.version = MapVersion(meta.revision().0);
@@ -219,33 +215,11 @@ impl MapSync {
         outputs: &mut Vec<Output>,
     ) -> bool {
         self.needs_full_map = false;
-        // Until membership can change, a map can only differ from the bootstrap map in addresses, and only a node with
-        // a meta shard replica may send one. After that any layout is possible, so the sender must be trusted or the
-        // map confirmed by a second peer.
-        let can_members_change = received.members.level >= Level::MEMBERS;
-        let is_possible = (can_members_change || self.has_initial_layout(received))
-            && received.version.0 <= VERSION_MAX
-            && CheckedMap::new(received.clone()).is_ok();
-        let reason = match (is_possible, can_members_change) {
-            (false, _) => MessageRefusal::InvalidMap,
-            (true, true) => {
-                return received.version > map.map().version
-                    && self.is_trusted(from, received, map)
-                    && self.install_map(received, map);
-            }
-            (true, false) if meta::nodes(map).any(|node| node == from) => return self.install_map(received, map),
-            (true, false) => MessageRefusal::MapWithoutMetaReplica,
-        };
-        refuse(from, None, reason, outputs);
-        false
-    }
-
-    /// Checks whether `map` has the same shards and nodes as the bootstrap map, ignoring node details such as
-    /// addresses.
-    fn has_initial_layout(&self, map: &ShardMap) -> bool {
-        let identity = |node: &NodeDescription| (node.node, node.incarnation);
-        map.shards == self.initial_map.shards
-            && map.nodes.iter().map(identity).eq(self.initial_map.nodes.iter().map(identity))
+        if received.version.0 > VERSION_MAX || CheckedMap::new(received.clone()).is_err() {
+            refuse(from, None, MessageRefusal::InvalidMap, outputs);
+            return false;
+        }
+        received.version > map.map().version && self.is_trusted(from, received, map) && self.install_map(received, map)
     }
 
     /// Checks whether a newer shard map from the peer `from` can be trusted. That is the case if the peer has a meta

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use crate::{
     model::{
         command::{ClusterCommand, Command},
-        level::Level,
         shard_map::CheckedMap,
         types::{META_SHARD, NodeId, ShardId},
     },
@@ -84,7 +83,7 @@ pub(crate) fn handle_report(
     };
     if !is_authorized {
         refuse(from, None, MessageRefusal::ReportAboutOthers, outputs);
-    } else if is_led_here(replicas) && view.level() >= Level::MEMBERS {
+    } else if is_led_here(replicas) {
         propose(fact, replicas);
     }
 }

@@ -20,7 +20,6 @@ use super::{
 use crate::{
     model::{
         cluster_settings::{Setting, zone_hash},
-        level::Level,
         types::{MapVersion, NodeId, Time},
     },
     node::environment::view::NodeView,
@@ -180,7 +179,7 @@ impl Pings {
     pub(crate) fn tick(&mut self, peers: &Peers, settings: &SettingSync, cx: &mut Context<'_>) -> bool {
         let view = NodeView::of(cx);
         self.ticks += 1;
-        if !self.ticks.is_multiple_of(PING_TICKS) || view.level() < Level::SLOW_NODES {
+        if !self.ticks.is_multiple_of(PING_TICKS) {
             return false;
         }
 
@@ -284,8 +283,7 @@ impl Pings {
 
         // Divide the disk space that is available for delayed messages evenly, because any partner may lead one of this
         // node's shards, as may the node itself.
-        let share_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);
-        let timer_bytes = (cx.settings.level >= Level::FAIR_EXPIRY).then_some(share_bytes);
+        let timer_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);
         let unhealthy = self.partners.values().filter(|partner| !partner.is_healthy()).count();
 
         for (node, partner) in self.partners.iter_mut().filter(|(node, _)| peers.is_connected(**node)) {

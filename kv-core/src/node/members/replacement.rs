@@ -14,7 +14,6 @@ use crate::{
     model::{
         command::{ClusterCommand, JoiningNode, NoChangeReason},
         error::Error,
-        level::Level,
         shard_map::{ShardRow, Standing},
         types::{Incarnation, NodeId},
     },
@@ -57,7 +56,7 @@ impl AddressClaims {
         &mut self,
         by: &JoiningNode,
         is_paused: bool,
-        peers: &mut Peers,
+        peers: &Peers,
         replicas: &mut Replicas,
         view: NodeView<'_>,
     ) {
@@ -86,14 +85,7 @@ impl AddressClaims {
 
             let is_lost = is_old_enough && members.iter().all(|member| may_be_lost(*member, peers));
             if is_lost && !is_paused && can_be_rebuilt {
-                let removal = ClusterCommand::SetMemberState { node, member_state: Standing::Leaving };
-                if view.level() >= Level::MEMBERS {
-                    meta::propose(removal, replicas);
-                } else {
-                    // This lets the cluster's level rise without the member, after which a later claim completes the
-                    // removal.
-                    let _refused = peers.refuse_change(&removal, view);
-                }
+                meta::propose(ClusterCommand::SetMemberState { node, member_state: Standing::Leaving }, replicas);
             }
         }
     }

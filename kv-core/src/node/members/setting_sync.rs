@@ -70,8 +70,7 @@ impl SettingSync {
         }
     }
 
-    /// Sends the cluster settings to the node `to`, in response to its disk usage report. Clusters below feature level
-    /// 3 have no such settings, so older builds never receive this message.
+    /// Sends the cluster settings to the node `to`, in response to its disk usage report.
     pub(crate) fn send_settings(&self, to: NodeId, outputs: &mut Vec<Output>) {
         if self.cluster.version() > 0 {
             outputs.push(Output::Send { to, message: PeerMessage::Settings(Box::new(self.cluster)) });

@@ -5,26 +5,22 @@
 //! table therefore also reaches nodes that can't reach any meta shard replica. Nothing is sent while authentication is
 //! disabled.
 //!
-//! Invariant: a new table is enforced immediately, but is only stored after a level 2 WAL block has been synced. A
-//! build without authentication support therefore can't start from a directory in which a table was confirmed.
-//!
 //! Invariant: after a cluster recovery, the meta shard may have an older table than the nodes. Its leader restores the
 //! newer table before accepting any user change, so revoked users never regain access.
 
 use std::sync::Arc;
 
-use super::{levels::Levels, meta};
+use super::meta;
 use crate::{
     model::{
         command::ClusterCommand,
         error::{Error, ErrorKind, RETRY_LATER_MS},
-        level::Level,
-        types::{BatchNumber, META_SHARD, NodeId},
+        types::{META_SHARD, NodeId},
         users::{UserStoreCommand, Users},
     },
     node::{environment::view::NodeView, replicas::Replicas},
     replica::Replica,
-    turn::{Context, io::Output, message::PeerMessage},
+    turn::{io::Output, message::PeerMessage},
 };
 
 /// The interval in ticks at which the user table's version is gossiped, each time to the next peer.
@@ -35,16 +31,13 @@ const GOSSIP_TICKS: u64 = 10;
 pub(crate) struct UserSync {
     /// The user table that the node enforces, or `None` while authentication is disabled.
     users: Option<Arc<Users>>,
-    /// The WAL block that must be synced before the current user table may be written to disk, or `None` if no write is
-    /// pending. The block keeps builds without authentication support from starting on this data directory.
-    fence: Option<BatchNumber>,
     ticks: u64,
 }
 
 impl UserSync {
     /// Creates the synchronizer from the most recently stored user table, if any.
     pub(crate) fn new(users: Option<Arc<Users>>) -> Self {
-        Self { users, fence: None, ticks: 0 }
+        Self { users, ticks: 0 }
     }
 
     /// Returns the user table that the node enforces, or `None` while authentication is disabled.
@@ -54,15 +47,6 @@ impl UserSync {
 
     fn version(&self) -> u64 {
         self.users.as_ref().map_or(0, |users| users.version())
-    }
-
-    /// Handles the sync of WAL block `number` by writing the user table to disk, if that write was waiting for this
-    /// block or an earlier one.
-    pub(crate) fn synced(&mut self, number: BatchNumber, outputs: &mut Vec<Output>) {
-        if self.fence.take_if(|fence| *fence <= number).is_some() {
-            debug_assert!(self.users.is_some(), "a table is enforced before it is stored");
-            outputs.extend(self.users.clone().map(Output::StoreUsers));
-        }
     }
 
     /// Sends the user table's version to the peer `to`, if authentication is enabled.
@@ -104,12 +88,12 @@ impl UserSync {
         &mut self,
         users: &Arc<Users>,
         replicas: &Replicas,
-        levels: &mut Levels,
-        cx: &mut Context<'_>,
+        view: NodeView<'_>,
+        outputs: &mut Vec<Output>,
     ) {
-        self.adopt(Arc::clone(users), is_meta_current(replicas), levels, cx);
+        self.adopt(Arc::clone(users), is_meta_current(replicas), outputs);
         if meta::is_led_here(replicas) && self.version() == users.version() {
-            NodeView::of(cx).peers().for_each(|peer| self.send_version(peer, cx.outputs));
+            view.peers().for_each(|peer| self.send_version(peer, outputs));
         }
     }
 
@@ -131,17 +115,10 @@ impl UserSync {
     ///
     /// If the node's stored table was corrupt, there is no version to compare with. The node then only accepts a table
     /// for which `is_current` is set, meaning that it comes from an up-to-date meta shard replica.
-    pub(crate) fn adopt(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
+    pub(crate) fn adopt(&mut self, users: Arc<Users>, is_current: bool, outputs: &mut Vec<Output>) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
         if self.is_newer(&users) && (is_current || !is_locked) {
-            // The empty block raises the WAL's feature level, and the table is only stored once that block is synced. A
-            // build without authentication support then rejects this directory, instead of serving it unauthenticated.
-            cx.outbox.batcher.need_level(Level::MEMBERS);
-            let fence = cx.outbox.batcher.push(Vec::new());
-            debug_assert!(self.fence <= Some(fence), "a newer table waits for a block that is no earlier");
-            self.fence = Some(fence);
-            levels.require(cx.map, &cx.outbox.batcher, cx.outputs);
-            cx.outputs.push(Output::EnforceUsers(Arc::clone(&users)));
+            outputs.extend([Output::EnforceUsers(Arc::clone(&users)), Output::StoreUsers(Arc::clone(&users))]);
             self.users = Some(users);
         }
     }

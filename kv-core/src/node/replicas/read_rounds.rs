@@ -5,11 +5,8 @@
 
 use super::Replicas;
 use crate::{
-    model::{
-        level::Level,
-        types::{NodeId, ShardId},
-    },
-    node::environment::{refusal::refuse, view::NodeView},
+    model::types::{NodeId, ShardId},
+    node::environment::refusal::refuse,
     turn::{
         Context,
         io::MessageRefusal,
@@ -56,12 +53,9 @@ pub(crate) fn handle_request(
 
 /// Makes the replicas of `shards` promise not to help elect another leader, which grants the current leader a read
 /// lease. Returns the duration of the promise in microseconds.
-///
-/// No promise is made while the node could still be downgraded to release 0.1.0. That release votes immediately after a
-/// restart, which would break the promise.
 fn promise(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_>) -> u64 {
     let micros = cx.settings.promise_micros();
-    if micros == 0 || NodeView::of(cx).level() < Level::MEMBERS {
+    if micros == 0 {
         return 0;
     }
     for shard in shards {

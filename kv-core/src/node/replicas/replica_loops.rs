@@ -8,7 +8,6 @@ use super::{Replicas, slots::Slot, sort_and_dedup};
 use crate::{
     model::types::{BatchNumber, NodeId, ShardId},
     replica::{Replica, consensus::heartbeats::TickWork},
-    state::ShardState,
     turn::{
         Context,
         message::{Heartbeat, RaftMessage},
@@ -16,14 +15,12 @@ use crate::{
 };
 
 impl Replicas {
-    /// Ticks every replica. Returns the total size in bytes of the client sessions of all replicas.
-    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) -> usize {
+    /// Ticks every replica.
+    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         let may_quiesce = cx.pressure.allows_quiescence();
-        let mut sessions_bytes = 0;
         for slot in self.slots.all() {
             let shard = slot.shard;
             if may_quiesce && let Some(quiescence) = slot.quiescence {
-                sessions_bytes += quiescence.sessions_bytes;
                 match quiescence.heartbeats.tick() {
                     TickWork::None => continue,
                     TickWork::SendHeartbeats => {
@@ -32,8 +29,6 @@ impl Replicas {
                     }
                     TickWork::Wake => {}
                 }
-            } else {
-                sessions_bytes += slot.replica.state().map_or(0, ShardState::sessions_bytes);
             }
 
             let needs_pass = slot.run_catching_panics(&mut self.memtable_bytes, cx, |replica, cx| {
@@ -46,7 +41,6 @@ impl Replicas {
                 self.touched.push(shard);
             }
         }
-        sessions_bytes
     }
 
     /// Handles a Raft heartbeat or heartbeat response for a quiescent (idle) replica without waking it, using the list

@@ -85,7 +85,7 @@ impl SplitCopies {
 
         let is_due = match self.copied_index(split, scope.view.node) {
             // Each update adds a file to the child, so their number is limited. Save them for when the cut is near.
-            Some(index) => Some(index) < replica.confirmed_index() && reports.has_quorum(split, scope.view),
+            Some(index) => Some(index) < replica.confirmed_index() && reports.has_quorum(split),
             None => may_start && scope.has_free_space_for_half(replica),
         };
         // After a restart, the parent's state may predate the cut even though the child replica already exists.

@@ -73,7 +73,7 @@ impl Cuts {
         let Some(replica) = scope.replicas.get_mut(parent).filter(|_| ticks >= cut.next) else { return };
 
         // A node that restarted has to copy everything again, which takes longer the larger the shard is.
-        if !reports.has_quorum(split, scope.view) && ticks - cut.since < settings.stream_ticks_max {
+        if !reports.has_quorum(split) && ticks - cut.since < settings.stream_ticks_max {
             cut.copied_since = ticks;
             cut.checkpoints = 0;
             return;
@@ -82,7 +82,7 @@ impl Cuts {
         // The wait is bounded, because under constant writes the copies may never catch up. Frequent checkpoints
         // make that more likely, so they shorten the wait.
         let wait_ticks = CATCH_UP_TICKS_MAX.min(settings.checkpoint_ticks / 2);
-        let are_current = reports.has_quorum_at(replica.confirmed_index().unwrap_or_default(), split, scope.view);
+        let are_current = reports.has_quorum_at(replica.confirmed_index().unwrap_or_default(), split);
         if ticks - cut.copied_since < wait_ticks && cut.next == 0 {
             let is_copying = split.replicas.iter().any(|place| scope.lifecycle.is_copying(place.replica));
             if !are_current || is_copying || replica.is_checkpointing() {

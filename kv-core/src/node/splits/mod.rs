@@ -74,7 +74,6 @@ use crate::{
     checkpoint::job::CheckpointEvent,
     model::{
         command::ClusterCommand,
-        level::Level,
         shard_map::Split,
         types::{LogIndex, NodeId, ReplicaId, ShardId},
     },
@@ -168,12 +167,10 @@ impl Splits {
             meta::report(ClusterCommand::SplitReady { shard: parent, node }, scope.replicas, view, scope.outputs);
         }
 
-        if view.level() >= Level::SPLIT_COPY_REPORTS {
-            self.reports.record(split.child, node, index);
-            let message = PeerMessage::SplitCopy { shard: split.child, index };
-            let others = split.replicas.iter().map(|place| place.node).filter(|to| *to != node);
-            scope.outputs.extend(others.map(|to| Output::Send { to, message: message.clone() }));
-        }
+        self.reports.record(split.child, node, index);
+        let message = PeerMessage::SplitCopy { shard: split.child, index };
+        let others = split.replicas.iter().map(|place| place.node).filter(|to| *to != node);
+        scope.outputs.extend(others.map(|to| Output::Send { to, message: message.clone() }));
     }
 
     /// Proposes a split's cut if it is due, or reports the applied cut to the meta shard. Does nothing unless this node

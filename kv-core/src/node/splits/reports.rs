@@ -9,13 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    model::{
-        level::Level,
-        shard_map::Split,
-        types::{LogIndex, NodeId, ShardId},
-    },
-    node::environment::view::NodeView,
+use crate::model::{
+    shard_map::Split,
+    types::{LogIndex, NodeId, ShardId},
 };
 
 /// Number of ticks after which a report expires. A node sends several reports in this time.
@@ -47,15 +43,14 @@ impl CopyReports {
     }
 
     /// Returns whether a quorum of the child's nodes has an advance copy, however old.
-    pub(super) fn has_quorum(&self, split: &Split, view: NodeView<'_>) -> bool {
-        self.has_quorum_at(LogIndex(0), split, view)
+    pub(super) fn has_quorum(&self, split: &Split) -> bool {
+        self.has_quorum_at(LogIndex(0), split)
     }
 
     /// Returns whether a quorum of the child's nodes has copied the parent's checkpoint at `index`, or a later one.
-    /// Always true below the level at which nodes send reports.
-    pub(super) fn has_quorum_at(&self, index: LogIndex, split: &Split, view: NodeView<'_>) -> bool {
+    pub(super) fn has_quorum_at(&self, index: LogIndex, split: &Split) -> bool {
         let reports = split.replicas.iter().filter_map(|place| self.0.get(&(split.child, place.node)));
         let current = reports.filter(|report| report.index >= index).count();
-        2 * current > split.replicas.len() || view.level() < Level::SPLIT_COPY_REPORTS
+        2 * current > split.replicas.len()
     }
 }

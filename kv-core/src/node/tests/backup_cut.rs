@@ -1,13 +1,9 @@
-//! Tests that a backup cut keeps waiting as long as checkpoints keep finishing, and that its write hold adapts to the
-//! round trip time to the leaders.
+//! Tests that a backup cut keeps waiting as long as checkpoints keep finishing, and needs no quick client.
 
 use super::*;
 use crate::{
     checkpoint::job::Manifest,
-    model::{
-        backup::{BackupAnswer, BackupRequest, BackupStep, CutId, HOLD_MICROS_MAX},
-        level::Level,
-    },
+    model::backup::{BackupAnswer, BackupRequest, BackupStep, CutId, HOLD_MICROS_MAX},
     routing::backup_cut::Cut,
 };
 
@@ -28,14 +24,6 @@ struct Operator {
 impl Operator {
     fn new() -> Self {
         Self { cluster: Cluster::start(1, 6, &Settings::default()), delay: |_| 0, checkpoint_seconds: 1, seconds: 0 }
-    }
-
-    /// Creates a fixture whose backup steps are delayed by `delay`. The cluster runs at a feature level too low for
-    /// nodes to coordinate the backup's cut (a consistent point across all shards) themselves, so the client's steps
-    /// control how long writes are paused.
-    fn with_delay(delay: fn(BackupStep) -> u64) -> Self {
-        let settings = Settings { level: Level::FOURTH, ..Settings::default() };
-        Self { cluster: Cluster::start(1, 6, &settings), delay, ..Self::new() }
     }
 
     fn with_slow_disk(checkpoint_seconds: u64) -> Self {
@@ -115,30 +103,6 @@ fn a_cut_fails_if_no_checkpoint_finishes_and_the_next_waits_for_started_ones() {
 
     operator.checkpoint_seconds = 15;
     operator.run(&mut operator.begin(), 2).unwrap();
-}
-
-#[test]
-fn the_hold_fits_the_round_trip() {
-    let mut operator = Operator::with_delay(|_| 1);
-    operator.run(&mut operator.begin(), 1).unwrap();
-}
-
-#[test]
-fn a_hold_that_runs_out_is_lengthened_up_to_its_bound() {
-    let mut operator = Operator::with_delay(|step| if step == BackupStep::Mark { 2 } else { 0 });
-    let mut first = operator.begin();
-    operator.run(&mut first, 1).unwrap_err();
-    assert!(first.may_hold_longer());
-    let mut second = first.next_attempt(operator.cluster.nodes[&NODE].map());
-    operator.run(&mut second, 2).unwrap();
-
-    operator.delay = |step| if step == BackupStep::Mark { HOLD_MICROS_MAX / SECOND + 1 } else { 0 };
-    let mut third = operator.begin();
-    operator.run(&mut third, 3).unwrap_err();
-    let mut longest = third.next_attempt(operator.cluster.nodes[&NODE].map());
-    operator.run(&mut longest, 4).unwrap_err();
-    assert_eq!(longest.held_micros(), HOLD_MICROS_MAX);
-    assert!(!longest.may_hold_longer());
 }
 
 #[test]

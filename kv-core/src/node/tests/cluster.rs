@@ -9,6 +9,7 @@ use std::{
 
 use super::*;
 use crate::{
+    membership::bootstrap::BootstrapRecord,
     model::level::Level,
     storage::disk::{NotRead, Replaced, StateStore},
     testing::{Hooks, Inboxes, LockStep, MemoryTrees},
@@ -208,14 +209,14 @@ impl Cluster {
         replication: u32,
         settings: &Settings,
     ) -> Self {
-        let mut cluster =
-            Self::open(&record(count, shards, replication), settings, TestHooks { isolated, ..TestHooks::default() });
+        let record = BootstrapRecord { level: settings.level, ..record(count, shards, replication) };
+        let mut cluster = Self::open(&record, settings, TestHooks { isolated, ..TestHooks::default() });
         cluster.run_ticks(40);
         cluster
     }
 
-    /// Notifies every node that its peers support the newest feature level, then runs until the cluster and its shards
-    /// have upgraded to it.
+    /// Connects every node to its peers, which support the newest feature level, and runs until the cluster has that
+    /// level.
     pub(super) fn raise_level(&mut self) {
         let level = Level::NEWEST;
         for (node, inputs) in &mut self.inputs {

@@ -11,14 +11,14 @@ struct LeaseFixture {
 }
 
 impl LeaseFixture {
-    fn at_first_level(settings: &Settings) -> Self {
+    fn with(settings: &Settings) -> Self {
         let cluster = Cluster::start(3, 1, settings);
         let (shard, leader) = cluster.shard_and_leader(&key("a"));
         Self { cluster, shard, leader }
     }
 
     fn start() -> Self {
-        let mut leased = Self::at_first_level(&with_leases());
+        let mut leased = Self::with(&with_leases());
         leased.cluster.raise_level();
         leased
     }
@@ -74,13 +74,11 @@ fn steady_reads_renew_the_lease_before_it_ends() {
 }
 
 #[test]
-fn there_is_no_lease_by_default_nor_while_a_node_could_go_back_to_the_first_release() {
-    let mut by_default = LeaseFixture::at_first_level(&Settings::default());
-    by_default.cluster.raise_level();
-    for mut leased in [by_default, LeaseFixture::at_first_level(&with_leases())] {
-        assert!(!leased.reads_by_lease());
-        assert!(!leased.reads_by_lease());
-    }
+fn there_is_no_lease_by_default() {
+    let mut leased = LeaseFixture::with(&Settings::default());
+    leased.cluster.raise_level();
+    assert!(!leased.reads_by_lease());
+    assert!(!leased.reads_by_lease());
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn extreme_times_and_slow_votes_of_one_partner_make_no_other_node_slow() {
             sent,
             slow_reason: Some(reason),
             is_ineligible,
-            timer_bytes: Some(sync_micros),
+            timer_bytes: sync_micros,
             has_healthy_partners: true,
             takes_entries: true,
         };
@@ -74,7 +74,7 @@ fn a_partner_that_reports_a_hung_disk_adds_no_fault_tolerance() {
         sent: Time(0),
         slow_reason: None,
         is_ineligible: false,
-        timer_bytes: None,
+        timer_bytes: u64::MAX,
         has_healthy_partners: true,
         takes_entries: true,
     };

@@ -261,14 +261,6 @@ fn a_cut_survives_a_broken_link_and_its_snapshot_is_lost_with_an_isolated_node()
 }
 
 #[test]
-fn below_its_level_the_refusal_names_the_level() {
-    let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::default(), ADA)));
-    let error = cluster.answer(cluster.leader(META_SHARD), META_SHARD, open).unwrap_err();
-    assert!(error.message().contains("need level 5"), "{error}");
-}
-
-#[test]
 fn a_pin_keeps_only_its_range_of_a_replaced_memtable() {
     let mut fixture = Fixture::with_small_budget();
     fixture.fill("k/", 5);

@@ -21,7 +21,6 @@ use crate::{
     model::{
         cluster_settings::zone_hash,
         command::{Command, encode_batch},
-        level::Level,
         shard_map::ShardRow,
         types::{LogIndex, LogTime, NodeId, ReplicaId, Term, Time},
     },
@@ -490,9 +489,8 @@ impl Consensus {
         choice.rotate_left((self.term().0 % count) as usize);
 
         // Only sort by suitability if pings tell the other replicas that this one is ineligible. Otherwise two suitable
-        // but ineligible replicas would keep choosing each other. Pings need `Level::SLOW_NODES`, and never report a
-        // missing state.
-        if has_state && cx.map.map().members.level >= Level::SLOW_NODES {
+        // but ineligible replicas would keep choosing each other. Pings never report a missing state.
+        if has_state {
             choice.sort_by_key(|replica| Reverse(self.suitability(*replica, cx)));
         }
         choice.get((self.transfers.offers % count) as usize).copied()

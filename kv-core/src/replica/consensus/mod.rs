@@ -55,7 +55,6 @@ pub(crate) use self::{leadership::RoleChange, log::LogStore, members::change_of}
 use crate::{
     model::{
         configuration::Configuration,
-        level::Level,
         types::{LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
     },
     storage::log::record::{Boundary, HardState, LogEntry, RecoveredShard},
@@ -94,8 +93,6 @@ pub(crate) struct Consensus {
     bulk_followers: Vec<BulkFollower>,
     catch_up: CatchUp,
     plan_progress: PlanProgress,
-    /// The newest feature level that this build supports.
-    level: Level,
     /// Whether the replica is out of service. If so, it doesn't vote, acknowledge entries or lead until the node
     /// restarts.
     is_out_of_service: bool,
@@ -194,7 +191,6 @@ impl Consensus {
             bulk_followers: Vec::new(),
             catch_up: CatchUp::default(),
             plan_progress: PlanProgress::default(),
-            level: settings.level,
             is_out_of_service: false,
         })
     }

@@ -17,7 +17,6 @@
 use super::{Consensus, members::change_of};
 use crate::{
     model::{
-        level::Level,
         shard_map::CheckedMap,
         types::{LogIndex, NodeId, TERM_BUMP, Term},
     },
@@ -149,8 +148,7 @@ fn check_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
         if entry.term < term || entry.term > message.term {
             return MessageAction::Refuse(MessageRefusal::EntryTermsInvalid);
         }
-        let is_known = || consensus.level >= Level::MEMBERS && change_of(&entry.context, entry.kind).is_some();
-        if entry.kind != EntryKind::Commands && !is_known() {
+        if entry.kind != EntryKind::Commands && change_of(&entry.context, entry.kind).is_none() {
             return MessageAction::Refuse(MessageRefusal::UnknownConfigurationChange);
         }
         (index, term) = (entry.index, entry.term);

@@ -304,8 +304,7 @@ impl Requests {
         self.answer_from(state, read, age_micros, consensus, machine, cx)
     }
 
-    /// Serves a read from `state`, after checking that the shard owns the key and that the client's routing epoch is
-    /// current.
+    /// Serves a read from `state`, after checking that the shard owns the key.
     ///
     /// Invariant: each event loop turn reads a bounded number of bytes for responses. Beyond that, reads are rejected
     /// as overloaded. The limit is needed because a small request can read a large value, and a response only counts
@@ -335,7 +334,7 @@ impl Requests {
             return Ok(());
         };
 
-        let result = match check_row(state, read.epoch, key, consensus, cx) {
+        let result = match check_row(state, key, consensus, cx) {
             Err(error) => Err(error),
             Ok(()) if !cx.budget.may_answer() => Err(too_many_answers()),
             Ok(()) => {

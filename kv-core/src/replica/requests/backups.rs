@@ -90,7 +90,7 @@ impl Requests {
                 Command::Note(Box::new(note))
             }
             BackupRequest::Put(number, puts) => {
-                self.check_transaction(&puts, None, consensus, machine, cx)?;
+                self.check_transaction(&puts, consensus, machine, cx)?;
                 Command::Restore(number, Box::new(puts))
             }
         };

@@ -8,7 +8,7 @@ use crate::{
         level::Level,
         ring,
         shard_map::ShardRow,
-        types::{Epoch, Key, NodeId, Position},
+        types::{Key, NodeId, Position},
     },
     replica::{
         consensus::Consensus,
@@ -23,8 +23,8 @@ pub(super) const NO_LEADER_RETRY_MS: u64 = 50;
 /// How long a client should wait before retrying if the shard's next few commits will resolve the error, in
 /// milliseconds.
 pub(super) const NEXT_COMMIT_RETRY_MS: u64 = 10;
-/// How long a client should wait before retrying a request that needs a newer cluster feature level than the nodes have
-/// agreed on so far, in milliseconds.
+/// How long a client should wait before retrying a request that needs a higher feature level than the shard has
+/// reached, in milliseconds.
 const LEVEL_RETRY_MS: u64 = 200;
 
 /// Returns the routing hints to attach to an error response: the shard's row in the shard map, and the shard's leader.
@@ -78,8 +78,9 @@ pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Conte
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
 }
 
-/// Checks that the shard has reached the cluster feature level `level`. If `needs_time` is set, also checks that a
-/// newly elected leader has caught up with the replicated clock by which the shard expires keys.
+/// Checks that the shard has reached the feature level `level`, which it does a few ticks after the cluster. If
+/// `needs_time` is set, also checks that a newly elected leader has caught up with the replicated clock by which the shard
+/// expires keys.
 pub(super) fn check_extended(
     machine: &Machine,
     level: Level,
@@ -88,10 +89,7 @@ pub(super) fn check_extended(
 ) -> Result<(), Error> {
     let state = machine.state().ok_or_else(|| not_serving(machine))?;
     let (message, retry_ms) = if state.level() < level {
-        (
-            "the nodes have not yet agreed that they all support this; all must be running a version that does",
-            LEVEL_RETRY_MS,
-        )
+        ("the shard is being raised to the cluster's level", LEVEL_RETRY_MS)
     } else if needs_time && (state.applied().1 != consensus.term() || machine.awaits_time_estimates()) {
         ("the shard's new leader is catching up", NEXT_COMMIT_RETRY_MS)
     } else {
@@ -100,32 +98,17 @@ pub(super) fn check_extended(
     Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
 }
 
-/// Checks that the shard owns `key`, and that the request was routed with the current version (`epoch`) of the shard's
-/// entry in the shard map.
-///
-/// The epoch check is skipped once the cluster's feature level allows membership changes. From then on, replica moves
-/// also increase the epoch, but only in the shard map, so the shard no longer knows its current epoch.
+/// Checks that the shard owns `key`.
 ///
 /// # Errors
 /// Fails if the client's shard map is stale.
-pub(super) fn check_row(
-    state: &ShardState,
-    epoch: Option<Epoch>,
-    key: &Key,
-    consensus: &Consensus,
-    cx: &Context<'_>,
-) -> Result<(), Error> {
-    let knows_epoch = state.level() < Level::MEMBERS;
-    let (kind, why) = if epoch.is_some_and(|epoch| knows_epoch && epoch != state.epoch()) {
-        point!(RefusedForEpoch);
-        (ErrorKind::StaleEpoch, "the shard's entry in the map has changed since the request was routed")
-    } else if !state.owns(key) {
-        point!(RefusedForArc);
-        (ErrorKind::NotLeader, "the key is not in this shard's arc")
-    } else {
+pub(super) fn check_row(state: &ShardState, key: &Key, consensus: &Consensus, cx: &Context<'_>) -> Result<(), Error> {
+    if state.owns(key) {
         return Ok(());
-    };
-    Err(with_redirect(Error::not_applied(kind, why), state, ring::position(key.as_bytes()), consensus, cx))
+    }
+    point!(RefusedForArc);
+    let error = Error::not_applied(ErrorKind::NotLeader, "the key is not in this shard's arc");
+    Err(with_redirect(error, state, ring::position(key.as_bytes()), consensus, cx))
 }
 
 /// Adds a routing hint for the hash ring `position` to `error`. The hint may name a split's child shard that is not in

@@ -97,7 +97,7 @@ impl TopicWaits {
                 RETRY_MUCH_LATER_MS,
             ));
         }
-        machine.state().map_or(Ok(()), |state| check_row(state, None, wait.partition.head(), consensus, cx))
+        machine.state().map_or(Ok(()), |state| check_row(state, wait.partition.head(), consensus, cx))
     }
 
     pub(super) fn is_idle(&self) -> bool {

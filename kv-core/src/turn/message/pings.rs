@@ -1,4 +1,4 @@
-//! The ping messages with which nodes detect a slow peer. They require feature level 4.
+//! The ping messages with which nodes detect a slow peer.
 
 use std::fmt;
 
@@ -44,9 +44,8 @@ pub struct Ping {
     /// Whether the sender is currently ineligible to lead shards.
     pub is_ineligible: bool,
     /// Disk space in bytes that the sender grants for delayed topic messages until its next ping. The receiver's shard
-    /// leaders use it to limit how many of those messages they append. It is `None` if the sender's
-    /// `Settings::level` is below 5.
-    pub timer_bytes: Option<u64>,
+    /// leaders use it to limit how many of those messages they append.  
+    pub timer_bytes: u64,
     /// Whether all nodes that share a shard with the sender, other than the receiver, are responsive and able to append
     /// log entries.
     pub has_healthy_partners: bool,

@@ -15,7 +15,6 @@ use kv_client::{
 };
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
-    level::Level,
     shard_map::CheckedMap,
     types::{Epoch, NodeId, ShardId, UserId},
 };
@@ -84,8 +83,7 @@ impl RemoteOperation {
             !map.map().members.hosts.shares(*node, &[to, shared.identity.node()])
                 && shared.peering.starts.is_connected(*node)
         };
-        // Relaying requires the cluster to be at `Level::DETOURS`.
-        let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::DETOURS);
+        let nodes = map.map().nodes.iter();
         let relay_node =
             || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_relay_candidate).collect::<Vec<_>>());
 

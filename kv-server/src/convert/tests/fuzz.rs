@@ -164,6 +164,7 @@ static BOOTSTRAPPED: LazyLock<(Identity, BootstrapRecord)> = LazyLock::new(|| {
     let incarnation = members[0].incarnation;
     let record = BootstrapRecord {
         placement: Default::default(),
+        level: Default::default(),
         members,
         shards: 1,
         replication: 2,

@@ -147,9 +147,6 @@ impl BootstrapDriver {
                     // The bootstrap record was already persisted.
                     BootstrapOutput::Bootstrapped(_) => {
                         is_bootstrapped = true;
-                        // Release the upgrade hold. No older build has run here, and the hold would keep the new
-                        // cluster at the first level.
-                        self.shared.peering.hold.release();
                     }
                     BootstrapOutput::Waiting(reason) => {
                         let addresses = &self.shared.view.addresses;

@@ -16,7 +16,6 @@ use kv_core::{
     bootstrap::{Admittance, JoinerFile},
     error::{Cause, Error, ErrorKind},
     identity::ClusterIncarnation,
-    level::Level,
     shard_map::NodeDescription,
     users::Users,
 };
@@ -142,7 +141,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
         // member's configuration would replace that member at its next restart.
         let request = v1::JoinRequest { replaces: taken_for_member.is_cancelled(), ..request.clone() };
         let answer = match &first {
-            Some(first) => join_host(shared, first, request).await,
+            Some(first) => join_host(first, request).await,
             None => membership::send_join(shared, address, request, RESPONSE_TIMEOUT).await,
         };
 
@@ -200,17 +199,9 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
 
 /// Joins the cluster as an additional node of a process that runs several (see `--members`). The join request is sent
 /// through the process's first node.
-async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
+async fn join_host(first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let map = first.view.known_map()?;
     let host = first.identity.node();
-    // Below this level, the meta shard rejects a join that names a host.
-    if map.map().members.level < Level::HOSTS {
-        // The upgrade waits for this host to be ready, so this member must not block readiness. The additional members
-        // of all hosts join once the upgrade finishes.
-        further.lifecycle.exempt_from_readiness();
-        let reason = "further members join once all nodes run this version, and no upgrade is held";
-        return Err(Error::not_applied(ErrorKind::NoQuorum, reason));
-    }
     // If an earlier member of this host had the same address, it lost its data directory and must be replaced.
     let mut members = map.map().members.hosts.members(host).into_iter().filter_map(|member| map.node(member));
     let replaces = members.any(|member| member.peer_address == request.peer_address && !first.is_on_host(member.node));

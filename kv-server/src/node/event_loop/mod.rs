@@ -200,8 +200,8 @@ impl EventLoop {
         let mut abrupt = std::pin::pin!(shared.stop.until_abrupt());
         let mut closing = std::pin::pin!(shared.lifecycle.closing.cancelled());
 
-        // The first turn reports the level of the stored data, which a node with an upgrade hold announces in its
-        // handshakes. It must therefore run before any connection's task.
+        // The first turn reports the level of the stored data, which peers must support. It must therefore run before
+        // any connection's task.
         self.turn(&mut events);
 
         loop {
@@ -347,7 +347,6 @@ impl EventLoop {
                 let is_idle = node.is_idle() || (node.map().nodes.len() == 1 && !node.has_uncommitted_async());
                 self.inputs.extend(self.readiness.tick(node, &self.shared, self.now));
                 self.inputs.extend(self.busy.tick());
-                self.inputs.push(Input::HoldLevel(self.shared.peering.hold.holds()));
                 self.shared.lifecycle.set_idle(is_idle);
                 map_log::publish_settings(node.cluster_settings().of_cluster(), node.map(), &self.shared.settings);
 

@@ -3,6 +3,7 @@
 use kv_client::admin::format::shard_names;
 use kv_core::{
     io::Input,
+    level::Level,
     node::{Node, ShardStatus},
     shard_map::Standing,
     types::{NodeId, ShardId, Time},
@@ -53,8 +54,12 @@ impl Readiness {
         // Until the replaced member is removed, its shards are missing a replica. Reporting ready would let a rolling
         // restart proceed to the next node.
         let replaces_unasked = shared.identity.has_peer_list || shared.host.first().is_some();
+        let level = node.map().members.level;
         let unready = match predecessor(node).filter(|_| replaces_unasked && !self.has_been_ready) {
             Some(old) => Some(format!("the replicas of node {old}, which this node replaces, are being rebuilt")),
+            None if level < shared.identity.level.min(Level::SERVED_MIN) => {
+                Some(format!("the cluster serves no clients at level {level}; see `kv status`"))
+            }
             None => self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others)),
         };
         // If peers connected to this node expecting the member that it replaces, its address is known to be correct.

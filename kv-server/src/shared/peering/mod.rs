@@ -2,16 +2,13 @@
 
 pub(crate) mod contacts;
 pub(crate) mod directory_starts;
-mod level_hold;
 mod refused_messages;
 
 use kv_core::level::Level;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::{
-    contacts::PeerContacts, directory_starts::DirectoryStarts, level_hold::LevelHold, refused_messages::RefusedMessages,
-};
+use self::{contacts::PeerContacts, directory_starts::DirectoryStarts, refused_messages::RefusedMessages};
 use crate::{config::Config, shared::small_files::SmallFiles, support::partitions::Links};
 
 /// The state that a node keeps about its peers across individual connections.
@@ -28,8 +25,6 @@ pub(crate) struct Peering {
     /// Signals that a peer mistook this node, which has no cluster yet, for an existing member at the same address.
     /// This node may then ask to replace that member.
     pub(crate) taken_for_member: CancellationToken,
-    /// Keeps the cluster's feature level from rising while `--hold-level` is in effect.
-    pub(crate) hold: LevelHold,
     level_needed: watch::Sender<Level>,
 }
 
@@ -41,19 +36,13 @@ impl Peering {
             refused_messages: RefusedMessages::default(),
             links: config.links.clone(),
             taken_for_member: CancellationToken::new(),
-            hold: LevelHold::new(config.settings.level, config.hold_level),
-            level_needed: watch::Sender::new(Level::FIRST),
+            level_needed: watch::Sender::new(config.settings.level_min()),
         }
     }
 
     /// Returns the minimum feature level that peers must support.
     pub(crate) fn level_needed(&self) -> Level {
         *self.level_needed.borrow()
-    }
-
-    /// Returns the feature level that this node advertises to its peers.
-    pub(crate) fn advertised_level(&self) -> Level {
-        self.hold.advertised_level(self.level_needed())
     }
 
     /// Sets the minimum feature level that peers must support from now on.

@@ -149,13 +149,8 @@ async fn without_compression_new_files_keep_their_size_and_compressed_ones_are_s
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_held_at_level_3_writes_format_1_until_the_hold_ends() {
+async fn files_of_format_2_follow_those_of_format_1_after_an_upgrade() {
     let mut node = Node::start(Level(3)).await;
-    node.restart(|config| {
-        config.settings.level = Level::NEWEST;
-        config.hold_level = true;
-    })
-    .await;
 
     node.write_batch().await;
     node.until_sizes(|stored, logical| stored >= BATCH_BYTES && stored == logical).await;
@@ -164,13 +159,12 @@ async fn a_cluster_held_at_level_3_writes_format_1_until_the_hold_ends() {
         assert_eq!(format_of(&path).unwrap_or(1), 1, "{path:?}");
     }
 
-    let admin = node.client.admin();
-    until(async || admin.finish_upgrade().await).await;
+    node.restart(|config| config.settings.level = Level::NEWEST).await;
     node.until_format_2().await;
     node.write_batch().await;
     node.until_sizes(|stored, logical| logical - stored > BATCH_BYTES / 2.0).await;
     node.read_all().await;
 
-    node.restart(|config| config.hold_level = false).await;
+    node.restart(|_| {}).await;
     node.read_all().await;
 }

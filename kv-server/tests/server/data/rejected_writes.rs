@@ -11,7 +11,7 @@ use kv_proto::{
 use tonic::{Code, Request, Status};
 
 use super::support::{cluster, node, with_deadline};
-use crate::support::{start_cluster, until_layout};
+use crate::support::start_cluster;
 
 /// Returns a request that takes one item from `{shop}stock`, unless none is left.
 fn sale() -> v1::IncrementRequest {
@@ -143,30 +143,15 @@ async fn keep_ttl_does_not_create_a_key() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_held_below_level_6_rejects_bounds_and_keeps_its_old_rules() {
-    let older = Level(Level::BOUNDED_INCREMENTS.0 - 1);
-    let mut cluster = start_cluster(1, 1, |config| {
-        config.settings.raise_ticks = 4;
-        config.settings.level = older;
-    })
-    .await;
-    until_layout(&cluster.client().await.unwrap().admin(), |layout| layout.level == older.0).await;
+async fn a_cluster_that_is_held_at_level_6_rejects_expiring_increments() {
+    let mut cluster = start_cluster(1, 1, |config| config.settings.level = Level::SERVED_MIN).await;
+    cluster.client().await.unwrap().admin().hold_upgrade().await.unwrap();
     cluster.kill(1).unwrap();
-    let upgraded = cluster.configure(1, |config| {
-        config.settings.level = Level::NEWEST;
-        config.hold_level = true;
-    });
-    upgraded.unwrap();
+    cluster.configure(1, |config| config.settings.level = Level::NEWEST).unwrap();
     cluster.restart(1).unwrap();
     cluster.ready().await.unwrap();
 
     let mut kv = node(&cluster, 1).await;
-    assert_invalid(&kv.increment(with_deadline(sale())).await.unwrap_err(), "`kv upgrade finish`");
-    assert_invalid(&kv.execute(order(sale())).await.unwrap_err(), "`kv upgrade finish`");
     let quota = v1::Addition { expiring_key: "quota".into(), ..Default::default() };
     assert_invalid(&kv.execute(expiring(quota)).await.unwrap_err(), "needs level 7");
-
-    let unbounded = v1::IncrementRequest { key: "{shop}stock".into(), by: -1, ..Default::default() };
-    assert_eq!(kv.increment(with_deadline(unbounded)).await.unwrap().into_inner().value, -1);
-    kv.put_with_ttl(put_keeping_ttl("user/session", v1::Durability::Sync)).await.unwrap();
 }

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_core::{
-    level::Level,
-    snapshot::{IDLE_MICROS_MAX, SnapshotId},
-};
+use kv_core::snapshot::{IDLE_MICROS_MAX, SnapshotId};
 use kv_proto::v1::{self, kv_client::KvClient, snapshot_request::Action};
 use kv_server::testing::{TestCluster, until};
 use tonic::{
@@ -16,7 +13,7 @@ use tonic::{
 
 use crate::{
     data::support::{cluster, fill, node, prefix, with_deadline},
-    support::{data_files, metric, random_value, start_cluster, until_layout},
+    support::{data_files, metric, random_value},
 };
 
 type Kv = KvClient<Channel>;
@@ -251,29 +248,4 @@ async fn a_snapshot_reads_files_that_compactions_deleted() {
 
     call(kv, id, Action::Close(true)).await.unwrap();
     until(async || metric(&cluster, 1, on_disk).await == 0.0).await;
-}
-
-#[tokio::test]
-async fn a_cluster_that_is_held_below_level_5_names_the_level() {
-    let older = Level(Level::SNAPSHOTS.0 - 1);
-    let mut cluster = start_cluster(1, 1, |config| {
-        config.settings.raise_ticks = 4;
-        config.settings.level = older;
-    })
-    .await;
-    until_layout(&cluster.client().await.unwrap().admin(), |layout| layout.level == older.0).await;
-    cluster.kill(1).unwrap();
-    let upgraded = cluster.configure(1, |config| {
-        config.settings.level = Level::NEWEST;
-        config.hold_level = true;
-    });
-    upgraded.unwrap();
-    cluster.restart(1).unwrap();
-    cluster.ready().await.unwrap();
-
-    let kv = &mut node(&cluster, 1).await;
-    for range in ["k/", "{tag}"] {
-        assert_invalid(open(kv, range).await.unwrap_err(), "level 5");
-        assert_invalid(keys(kv, scan_of("", range)).await.unwrap_err(), "level 5");
-    }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::http::{
     page::{open, read_until_shown},
-    support::{Caller, Connection, MIB, TIMEOUT, start, start_with, with_data},
+    support::{Caller, Connection, MIB, TIMEOUT, start, with_data},
     users::add_user,
 };
 
@@ -211,20 +211,6 @@ async fn a_claim_may_need_more_operations_than_its_user_has_in_a_second() {
     let user = add_user(&cluster, "slow", Rights::default().write("topics/t/")).await;
     client.admin().limit_user("slow", Limits { operations: Some(30), ..Limits::default() }).await.unwrap();
     assert_eq!(post(&user, "/claim?group=g&count=40", "").await["deliveries"][39]["offset"], 39);
-}
-
-#[tokio::test]
-async fn an_idempotency_key_is_rejected_by_a_cluster_that_cannot_deduplicate() {
-    let (_cluster, caller) = start_with(2, |config| {
-        config.settings.raise_ticks = 20;
-        if config.node.0 == 2 {
-            config.settings.level = Level::TOPICS;
-        }
-    })
-    .await;
-    caller.ask("PUT /v1/topics/t?timeout=60").await.expect(201);
-    caller.with("idempotency-key: a").send("POST /v1/topics/t?timeout=60", "job").await.assert_refused(400, "upgrade");
-    assert_eq!(post(&caller, "?", "job").await["offset"], 0);
 }
 
 #[tokio::test]

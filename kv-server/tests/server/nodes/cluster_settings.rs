@@ -4,7 +4,6 @@ use std::cell::Cell;
 
 use futures_util::StreamExt;
 use kv_client::{ErrorKind, admin::Layout};
-use kv_core::level::Level;
 use kv_server::testing::until;
 
 use super::*;
@@ -80,7 +79,7 @@ async fn replication_is_not_lowered_while_a_replica_is_damaged() {
 }
 
 #[tokio::test]
-async fn a_change_is_audited_and_needs_enough_nodes_and_level_3() {
+async fn a_change_is_audited_and_needs_enough_nodes() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
     let admin = client(&cluster).await.admin();
     until(async || admin.set("Repair_Minutes", "30").await).await;
@@ -88,16 +87,4 @@ async fn a_change_is_audited_and_needs_enough_nodes_and_level_3() {
     assert_eq!(refused.kind(), ErrorKind::Invalid, "{refused}");
     assert!(refused.to_string().contains("add nodes"), "{refused}");
     assert_eq!(admin.acts().await.unwrap().last().unwrap().what, "set repair-minutes to 30");
-
-    let mut held = start(1, |config| config.settings.level = Level::MEMBERS).await;
-    let admin = client(&held).await.admin();
-    until_layout(&admin, |layout| layout.level == 2).await;
-    held.configure(1, |config| {
-        config.settings.level = Level::NEWEST;
-        config.hold_level = true;
-    })
-    .unwrap();
-    restart(&mut held, 1).await;
-    let refused = admin.set("log-level", "warn").await.unwrap_err();
-    assert!(refused.to_string().contains("level"), "{refused}");
 }

@@ -102,23 +102,3 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
     };
     work.instrument(tracing::info_span!("dead")).await;
 }
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_node_that_holds_the_level_is_never_taken_for_an_old_build() {
-    record();
-    let work = async {
-        let mut cluster = start(3, |_| {}).await;
-        // A successful split shows that the cluster's level was raised.
-        assert!(client(&cluster).await.admin().split(ShardId(1)).wait(TIMEOUT).await.unwrap().is_done());
-        cluster.configure(1, |config| config.hold_level = true).unwrap();
-        for _ in 0..10 {
-            restart(&mut cluster, 1).await;
-        }
-    };
-
-    work.instrument(tracing::info_span!("held")).await;
-    let mut complaints = lines("held", Level::WARN);
-    complaints.retain(|line| line.contains("level"));
-    assert!(complaints.is_empty(), "{complaints:#?}");
-}

@@ -25,39 +25,30 @@ async fn a_node_can_stop_unless_another_is_down_or_about_to_stop() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_finished() {
+async fn the_level_is_held_so_that_each_node_can_go_back_until_the_upgrade_is_finished() {
     let mut cluster = start(3, |config| {
-        config.settings.level = Level::MEMBERS;
+        config.settings.level = Level::SERVED_MIN;
         config.settings.raise_ticks = 1;
     })
     .await;
     let client = client(&cluster).await;
     let admin = client.admin();
-    until_layout(&admin, |layout| layout.level == 2).await;
-    assert!(admin.hold_upgrade().await.unwrap_err().to_string().contains("--hold-level"));
-    // Each restart moves the meta shard's leadership, so the node with `hold_level` is tested both as leader and as
-    // follower.
-    let (old, new) = (Level::MEMBERS, Level::NEWEST);
-    for (node, level) in [(1, new), (2, new), (3, new), (1, new), (2, new), (3, old), (3, new)] {
-        cluster
-            .configure(node, |config| {
-                config.settings.level = level;
-                config.hold_level = node == 1;
-            })
-            .unwrap();
+    admin.hold_upgrade().await.unwrap();
+    let (old, new) = (Level::SERVED_MIN, Level::NEWEST);
+    for (node, level) in [(1, new), (2, new), (3, new), (3, old), (3, new)] {
+        cluster.configure(node, |config| config.settings.level = level).unwrap();
         restart(&mut cluster, node).await;
         write_all(&client, 0..20).await;
         let has_run = |known: Node| known.report.is_ok_and(|report| report.uptime > Duration::from_secs(2));
         until(async || member(&client, node).await.is_some_and(has_run)).await;
-        assert_eq!(until_layout(&admin, |layout| layout.is_level_held).await.level, 2);
+        assert_eq!(until_layout(&admin, |layout| layout.is_level_held).await.level, old.0);
     }
     admin.finish_upgrade().await.unwrap();
     until_layout(&admin, |layout| layout.level == new.0 && !layout.is_level_held).await;
     read_all(&client, 0..20).await;
 
-    // From level 3 on the meta shard stores the hold.
+    // The hold survives a restart of all nodes.
     until(async || admin.hold_upgrade().await.ok()).await;
-    cluster.configure(1, |config| config.hold_level = false).unwrap();
     (1..=3).for_each(|node| cluster.kill(node).unwrap());
     (1..=3).for_each(|node| cluster.restart(node).unwrap());
     until_layout(&admin, |layout| layout.is_level_held).await;

@@ -2,9 +2,6 @@
 
 use super::SimDisk;
 
-/// The checkpoint file format version that allows compressed blocks.
-pub const COMPRESSED_FORMAT: u8 = 2;
-
 /// A file that starts with a checkpoint header. It may be only partially written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointFile {
@@ -17,8 +14,7 @@ pub struct CheckpointFile {
 }
 
 /// Returns the format version from a checkpoint file's header, or `None` if `bytes` doesn't start with such a header.
-#[must_use]
-pub fn checkpoint_format(bytes: &[u8]) -> Option<u8> {
+fn checkpoint_format(bytes: &[u8]) -> Option<u8> {
     bytes.strip_prefix(b"kvckpt")?.first().copied()
 }
 

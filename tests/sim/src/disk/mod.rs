@@ -39,7 +39,7 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 use self::{file::SimFile, tree::Tree};
 
 pub use self::{
-    checkpoint_files::{COMPRESSED_FORMAT, CheckpointFile, checkpoint_format},
+    checkpoint_files::CheckpointFile,
     file::SECTOR_BYTES,
     files::SimFileDisk,
     log::SimLogDisk,

@@ -29,7 +29,6 @@
 //! | A snapshot or backup matches the model's state at its cut | kv | [`data::snapshot`] | each read, and each backup |
 //! | A cut is a single point in the real-time order of requests | kv | [`data::moment`] | each cut, and again at the end |
 //! | A topic stores each message once and delivers it to each group | kv | [`data::topics`] | each command and backup, and after faults stop |
-//! | No checkpoint file uses format 2 below level 4 | kv | [`shards::format_follows_level`] | each start, and each second |
 //! | Planned replica moves complete | kv | [`shards::moves_end`] | after faults stop |
 //! | No learner, joint configuration or data of a removed replica is left over | kv | [`shards::nothing_left_over`] | after faults stop |
 //! | The shard map matches the state of the Raft groups | kv | [`shards::map_is_state`] | after faults stop |

@@ -66,10 +66,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a cluster of nodes 1 to `count` without starting them. Node 1 is the preferred leader of shard 1.
+    /// Creates a cluster of nodes 1 to `count` at the feature level `level`, without starting them. Node 1 is the
+    /// preferred leader of shard 1.
     #[must_use]
-    pub fn new(count: u64, shards: u32, settings: &Settings) -> Self {
-        let record = record(count, shards);
+    pub fn new(count: u64, shards: u32, level: Level, settings: &Settings) -> Self {
+        let record = BootstrapRecord { level, ..record(count, shards) };
         let row = record.layout().shards.iter().find(|row| row.shard == SHARD).cloned().expect("there is shard 1");
         assert_eq!(row.preferred_leader(), Some(NodeId(1)), "scripts are written for a shard that node 1 owns");
         let replicas = row.replicas.iter().map(|place| (place.replica, place.node)).collect();
@@ -186,8 +187,19 @@ impl Cluster {
         shard: ShardId,
         epoch: Option<Epoch>,
         millis: u64,
-        operation: Operation,
+        mut operation: Operation,
     ) -> RequestId {
+        // Session ids start at a random number, so scripts count from the first session that was opened.
+        if let Operation::Write { write, .. } = &mut operation
+            && let Some(stamp) = &mut write.session
+        {
+            let first = self.answers.values().find_map(|answer| match answer {
+                Some(Ok(Answer::SessionOpened(first))) => Some(first.0),
+                _ => None,
+            });
+            stamp.session.0 += first.map_or(0, |first| first - 1);
+        }
+
         self.requests += 1;
         let id = RequestId(self.requests);
         let host = self.host(node);

@@ -4,9 +4,9 @@
 //!
 //! | command | effect |
 //! |---|---|
-//! | `cluster 3 [shards=1] [setting=value ...]` | starts 3 nodes; node 1 is the preferred leader of shard 1 |
+//! | `cluster 3 [shards=1] [level=7] [setting=value ...]` | starts 3 nodes; node 1 is the preferred leader of shard 1 |
 //! | `put 1 a=1 [options]`, `del 1 a [options]` | sends a write to node 1; `a=x*900` is a value of 900 characters |
-//! | write options | `async`, `prev`, `if=absent`, `if=3` (a revision), `session=1/2/1` (session, sequence number, floor) |
+//! | write options | `async`, `prev`, `if=absent`, `if=3` (a revision), `session=1/2/1` (the number of the session in the script, sequence number, floor) |
 //! | `get 1 a [bounded=100] [stale]` | sends a read, linearizable by default; the maximum age is in ms |
 //! | read and write options | `epoch=2`, `within=100` (timeout in ms; 5 s by default) |
 //! | `prepare 1 a owner=2`, `prepare 1 a=1 owner=2` | sends the `Prepare` step of transaction 2, which reads or writes `a` |
@@ -16,7 +16,7 @@
 //! | `snapshot 1` | requests a snapshot of all keys from node 1, which must lead the meta shard |
 //! | `get 1 a in=3`, `close 1 3` | reads from the snapshot opened by request `c3`; closes that snapshot |
 //! | `restore 1` | requests that node 1 close shard 1 for a restore |
-//! | `raise` | connects all nodes, which raises the cluster's level to that of this build |
+//! | `raise` | connects all nodes, which raises a lower level to that of this build |
 //! | `join 1` | starts a new node, which joins through node 1 |
 //! | `plan 1 2,4,5 [shard=1]` | requests that node 1, which must lead the meta shard, place shard 1 on nodes 2, 4 and 5 |
 //! | `stand 1 4 draining` | requests that node 1 change the member state of node 4 |
@@ -51,6 +51,7 @@ use kv_core::{
         two_phase::{LockId, Prepare, Resolution, Step, TransactionId},
     },
     io::{Answer, Consistency, Input, Operation, SnapshotRequest},
+    level::Level,
     message::{Heartbeat, PeerMessage, RaftMessage, RaftMessageKind},
     range::KeyRange,
     ring,
@@ -141,16 +142,19 @@ impl Script {
         // shows what its script requests.
         let mut settings = Settings { checkpoint_percent: 50, shards_per_node: 0, ..Settings::default() };
         let mut shards = 1;
+        let mut level = Level::NEWEST;
         for word in &words[2..] {
             let (name, value) = word.split_once('=').ok_or_else(|| format!("{word}: a setting is name=value"))?;
             let value: u64 = value.parse().map_err(|_| format!("{word}: not a number"))?;
             if name == "shards" {
                 shards = u32::try_from(value).map_err(|error| error.to_string())?;
+            } else if name == "level" {
+                level = Level(u32::try_from(value).map_err(|error| error.to_string())?);
             } else {
                 set(&mut settings, name, value)?;
             }
         }
-        let mut cluster = Cluster::new(number(words, 1)?, shards, &settings);
+        let mut cluster = Cluster::new(number(words, 1)?, shards, level, &settings);
         for node in cluster.nodes() {
             cluster.start(node)?;
         }

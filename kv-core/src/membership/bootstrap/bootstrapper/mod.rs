@@ -84,7 +84,7 @@ pub struct BootstrapParams {
     pub zone: String,
     /// The node's share of the load relative to the other nodes. Must be at least 1.
     pub weight: u32,
-    /// The highest cluster feature level that the node's binary supports.
+    /// The feature level at which a new cluster starts. The IO layer must only connect initial members that support it.
     pub level: Level,
     /// The identity file found in the data directory, or `None` if the directory is empty.
     pub on_disk: Option<IdentityFile>,
@@ -469,17 +469,16 @@ impl Bootstrapper {
         };
         let members: Vec<Member> = settings.members.iter().map(member).collect();
 
-        // Members other than the lowest set `bind` to signal that they support zone-aware placement.
-        let all_can = self.can_place_by_zones() && self.announcements.values().all(|(other, _)| other.bind);
         let has_zones = members.iter().any(|member| !member.zone.is_empty());
         let has_groups = settings.replication > 1 && members.len() >= 2 * settings.replication as usize;
 
         let record = BootstrapRecord {
             members,
-            placement: if all_can && (has_zones || has_groups) { Placement::ByZones } else { Placement::ByLoad },
+            placement: if has_zones || has_groups { Placement::ByZones } else { Placement::ByLoad },
             shards: settings.shards,
             replication: settings.replication,
             durability: settings.durability,
+            level: self.start.level,
         };
 
         self.persist(IdentityFile { record: Some(record), ..self.file.clone() }, outputs);
@@ -508,7 +507,7 @@ impl Bootstrapper {
             digest: self.digest(),
             // A node that has learned of a cluster since it was bound must not count towards a new one.
             lowest: self.file.lowest.filter(|_| self.awaited_cluster().is_none()),
-            bind: if self.is_lowest() { self.all_are_unbootstrapped() } else { self.can_place_by_zones() },
+            bind: self.is_lowest() && self.all_are_unbootstrapped(),
             zone: self.start.zone.clone(),
             weight: self.start.weight,
         })
@@ -571,10 +570,6 @@ impl Bootstrapper {
 
     fn lowest(&self) -> Option<NodeId> {
         self.start.settings.members.keys().next().copied()
-    }
-
-    fn can_place_by_zones(&self) -> bool {
-        self.start.level >= Level::ZONE_PLACEMENT
     }
 
     fn is_lowest(&self) -> bool {

@@ -520,13 +520,12 @@ fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
 }
 
 #[test]
-fn a_record_places_by_zones_only_if_all_initial_members_can_and_one_has_a_zone() {
-    let placement = |older: u64, zone: &str| {
+fn a_record_places_by_zones_only_if_an_initial_member_has_a_zone() {
+    let placement = |zone: &str| {
         let mut bootstrappers = BTreeMap::new();
         let mut outputs = VecDeque::new();
         for node in (1..=3).map(NodeId) {
-            let level = if node.0 == older { Level::MEMBERS } else { Level::ZONE_PLACEMENT };
-            let start = BootstrapParams { zone: zone.to_owned(), level, ..start(node, 3, None, node.0.into()) };
+            let start = BootstrapParams { zone: zone.to_owned(), ..start(node, 3, None, node.0.into()) };
             let (bootstrapper, first) = Bootstrapper::new(start).unwrap();
             bootstrappers.insert(node, bootstrapper);
             outputs.extend(first.into_iter().map(|output| (node, output)));
@@ -547,8 +546,8 @@ fn a_record_places_by_zones_only_if_all_initial_members_can_and_one_has_a_zone()
         }
     };
 
-    assert_eq!(placement(0, "a"), Placement::ByZones);
-    assert_eq!([placement(0, ""), placement(1, "a"), placement(3, "a")], [Placement::ByLoad; 3]);
+    assert_eq!(placement("a"), Placement::ByZones);
+    assert_eq!(placement(""), Placement::ByLoad);
 }
 
 /// Bootstraps `count` members that first check for an existing cluster, using 100 ms ticks. The node `contacted`, if

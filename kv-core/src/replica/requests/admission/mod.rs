@@ -12,11 +12,11 @@ use crate::{
     membership::planner::is_reordering_only,
     model::{
         command::{Action, ClusterCommand, Command, Condition, Transaction, Write, two_phase::Step},
-        error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
+        error::{Error, ErrorKind, RETRY_SOON_MS},
         level::Level,
         shard_map::CheckedMap,
         transaction::TRANSACTION_BYTES_MAX,
-        types::{Epoch, Key, LogTime, META_SHARD, NodeId, Time},
+        types::{Key, LogTime, META_SHARD, NodeId, Time},
     },
     replica::{
         consensus::Consensus,
@@ -61,7 +61,7 @@ impl Requests {
             return Ok(());
         }
 
-        let Request { id, epoch, deadline, operation, .. } = request;
+        let Request { id, deadline, operation, .. } = request;
         debug_assert!(
             !machine.is_quarantined() || matches!(operation, Operation::TransferLeader { .. }),
             "no request waits for a replica that is out of service"
@@ -70,7 +70,6 @@ impl Requests {
         let read = |target, consistency| Read {
             request: id,
             target,
-            epoch,
             consistency,
             deadline,
             is_probe_sent: false,
@@ -182,9 +181,7 @@ impl Requests {
             | Operation::Page { consistency: Consistency::Linearizable, .. } => check_leading(consensus, machine, cx),
             Operation::Changes(request) if request.after.is_none() => check_leading(consensus, machine, cx),
             Operation::Changes(_) if machine.state().is_none() => Err(not_serving(machine)),
-            Operation::Transact(transaction) => {
-                self.check_transaction(transaction, request.epoch, consensus, machine, cx)
-            }
+            Operation::Transact(transaction) => self.check_transaction(transaction, consensus, machine, cx),
             Operation::AwaitMessages(wait) => self.topic_waits.check(wait, consensus, machine, cx),
             Operation::Step(step) => self.check_step(step, consensus, machine, cx),
             Operation::WaitDurable { token } if token.shard != self.shard => {
@@ -204,12 +201,12 @@ impl Requests {
 
             Operation::Write { write, durability } => {
                 let durability = durability_of(write, *durability, default);
-                self.check_write(write, durability, request.epoch, consensus, machine, cx)
+                self.check_write(write, durability, consensus, machine, cx)
             }
             Operation::OpenSession(_, key) => self.check_open_session(key.as_ref(), consensus, machine, cx),
-            Operation::ChangeCluster(_) => {
+            Operation::ChangeCluster(command) => {
                 check_leading(consensus, machine, cx)?;
-                check_extended(machine, request.operation.level(), false, consensus)?;
+                check_extended(machine, command.level(), false, consensus)?;
                 self.check_capacity(WriteKind::Essential, consensus, machine, cx)
             }
         }
@@ -345,7 +342,6 @@ impl Requests {
         &self,
         write: &Write,
         durability: Durability,
-        epoch: Option<Epoch>,
         consensus: &Consensus,
         machine: &Machine,
         cx: &Context<'_>,
@@ -363,15 +359,19 @@ impl Requests {
         self.check_capacity(kind, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         if write.action.is_extended() {
-            check_extended(machine, write.action.level(), write.action.ttl().is_some(), consensus)?;
+            check_extended(
+                machine,
+                write.action.level().max(cx.settings.level_min()),
+                write.action.ttl().is_some(),
+                consensus,
+            )?;
         }
-        check_row(state, epoch, &write.key, consensus, cx)
+        check_row(state, &write.key, consensus, cx)
     }
 
     pub(crate) fn check_transaction(
         &self,
         transaction: &Transaction,
-        epoch: Option<Epoch>,
         consensus: &Consensus,
         machine: &Machine,
         cx: &Context<'_>,
@@ -379,10 +379,10 @@ impl Requests {
         check_leading(consensus, machine, cx)?;
         self.check_capacity(kind_of(transaction), consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
-        check_extended(machine, transaction.level(), transaction.needs_time(), consensus)?;
+        check_extended(machine, transaction.level().max(cx.settings.level_min()), transaction.needs_time(), consensus)?;
 
         // Only the first key determines whether this is the right shard. The other keys may belong to other shards.
-        transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
+        transaction.keys().take(1).try_for_each(|key| check_row(state, key, consensus, cx))
     }
 
     /// Checks whether a two-phase commit step can be accepted. Steps that release locks are accepted even while writes
@@ -399,7 +399,7 @@ impl Requests {
             None if self.proposals.has_capacity() => {}
             None => return Err(Error::overloaded("the shard's leadership is being transferred", RETRY_SOON_MS)),
         }
-        check_extended(machine, step.level(), step.needs_time(), consensus)
+        check_extended(machine, step.level().max(cx.settings.level_min()), step.needs_time(), consensus)
     }
 
     /// Queues a two-phase commit step, or rejects it if it would lock a key that is reserved for other requests.
@@ -427,17 +427,8 @@ impl Requests {
         self.check_capacity(WriteKind::Essential, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
 
-        // Below this feature level, shards don't evict sessions to meet the node's limit, so rejecting new sessions is
-        // the only way to bound their memory.
-        if state.level() < Level::SESSION_TRIMMING
-            && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max()
-        {
-            let message = "the node is at its limit of sessions; upgrade all nodes, so that they drop old ones";
-            return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
-        }
-
         let Some(key) = key else { return Ok(()) };
-        check_row(state, None, key, consensus, cx)?;
+        check_row(state, key, consensus, cx)?;
         // A split proposed by an earlier leader stays in the shard map's plans until the shard has applied it.
         let is_planned = cx.map.map().members.splits.contains_key(&self.shard);
         if self.proposals.has_split() || (is_planned && state.applied().1 != consensus.term()) {

@@ -174,7 +174,6 @@ mod tests {
         let read = Read {
             request: RequestId(id),
             target: Target::Changes(Box::new(request)),
-            epoch: None,
             consistency: Consistency::Stale,
             deadline: Time(2 * ticks_max),
             is_probe_sent: false,

@@ -21,7 +21,7 @@ use self::{
     probes::FollowerReads,
 };
 use crate::{
-    model::types::{Epoch, Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
+    model::types::{Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
     replica::consensus::Consensus,
     routing::{scan::PageRequest, watch::ChangesRequest},
     turn::{
@@ -41,7 +41,6 @@ const ROUNDS_MAX: usize = 4;
 pub(super) struct Read {
     pub(super) request: RequestId,
     pub(super) target: Target,
-    pub(super) epoch: Option<Epoch>,
     pub(super) consistency: Consistency,
     pub(super) deadline: Time,
     /// Whether this follower has sent the leader a ReadIndex probe since the read arrived.

@@ -25,7 +25,7 @@ pub(super) const SERVE: Groups = &[
     ("Storage", &["disk_reserve_bytes", "merge_room", "no_compression", "checkpoint_ticks"]),
     ("Rebalancing", &["move_bytes_per_second", "split_bytes", "shards_per_node"]),
     ("Raft", &["tick_ms", "heartbeat_ticks", "election_ticks", "read_lease"]),
-    ("Restarts and upgrades", &["stop_delay_ms", "hold_level"]),
+    ("Restarts", &["stop_delay_ms"]),
 ];
 
 pub(super) const SOCKETS: Groups = &[

@@ -198,7 +198,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         }
         25 => {
             let slow_reason = SlowReason::ALL.get(random.usize(..3)).copied();
-            let timer_bytes = random.bool().then(|| number_of(random));
+            let timer_bytes = number_of(random);
             PeerMessage::Ping(Ping {
                 sent: Time(number_of(random)),
                 slow_reason,
@@ -267,6 +267,7 @@ fn record(random: &mut Rng) -> BootstrapRecord {
     let members = (1..=random.u64(1..5)).map(member).collect();
     BootstrapRecord {
         placement: Default::default(),
+        level: Default::default(),
         members,
         shards: random.u32(1..6),
         replication: 3,

@@ -115,11 +115,12 @@ enum State {
 const PROPERTY: &str = "the model of the state";
 
 impl ShardHistory {
-    fn bootstrapped(row: &ShardRow, bounds: SessionBounds) -> Self {
+    fn bootstrapped(row: &ShardRow, level: Level, bounds: SessionBounds) -> Self {
         let header = StateHeader {
             index: BOOTSTRAP_INDEX,
             term: Term(1),
             arc: row.arc,
+            level: if row.arc.is_some() { level } else { Level::FIRST },
             epoch: row.epoch,
             terms: vec![(Term(1), BOOTSTRAP_INDEX)],
             configurations: vec![(BOOTSTRAP_INDEX, configuration(row))],
@@ -202,7 +203,11 @@ impl Model {
     /// Creates the model of a newly bootstrapped cluster with the given shard map and session limits.
     #[must_use]
     pub fn new(layout: &ShardMap, bounds: SessionBounds) -> Self {
-        let shards = layout.shards.iter().map(|row| (row.shard, ShardHistory::bootstrapped(row, bounds))).collect();
+        let shards = layout
+            .shards
+            .iter()
+            .map(|row| (row.shard, ShardHistory::bootstrapped(row, layout.members.level, bounds)))
+            .collect();
         Self { shards, ..Self::default() }
     }
 

@@ -1,7 +1,6 @@
 //! Checkers for shard invariants: for example, each range of the ring has one owner, and moves and splits finish.
 
 pub mod base_sent_once;
-pub mod format_follows_level;
 pub mod hosts_apart;
 pub mod leaders_placed;
 pub mod map_is_state;

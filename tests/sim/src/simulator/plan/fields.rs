@@ -6,8 +6,6 @@
 //!
 //! The same names can override individual parameters: `sim --seed 7 --set nodes=3 --set faults.crash=0`.
 
-use kv_core::level::Level;
-
 use super::{FaultSelection, Options, Plan};
 
 /// A plan parameter that can be formatted as text and parsed back.
@@ -88,7 +86,7 @@ impl Plan {
             unaware: often kept;
             cold: miss_percent lost_percent fetch_micros_max;
             operated: async_by_default stops away away_cut_off;
-            members: level older second third fourth fifth sixth upgrades back_percent joins hosted moves stands splits own_splits users settings has_zones zone_nodes kept;
+            members: older upgrades back_percent joins hosted moves stands splits own_splits users settings has_zones zone_nodes kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent
                 shared_percent partitions publish_millis forge_millis;
@@ -127,9 +125,6 @@ impl Plan {
     /// Fails on the first line that has an unknown parameter or an invalid value.
     pub fn from_text(text: &str) -> Result<Self, String> {
         let mut plan = Self::draw(0, Options { light: true, ..Options::default() });
-        // A file that doesn't specify a level predates feature levels, so it describes a run of release 0.1.0.
-        plan.members.level = Level::FIRST.0;
-        plan.members.second = 0;
         plan.data.spread_percent = 0;
         plan.data.forge_millis = 0;
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {

@@ -269,7 +269,6 @@ impl Plan {
             segment_bytes: self.segment_bytes as usize,
             log_bytes_max: self.log_bytes_max,
             spares_max: if self.spares_max > 0 { self.spares_max } else { drawn_spares },
-            level_max: self.members.newest(),
             ..LogSettings::default()
         }
     }

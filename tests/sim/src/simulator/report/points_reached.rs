@@ -46,6 +46,8 @@ pub const RARE: &[Point] = &[
 /// Coverage points that random runs almost never reach, each with the golden script or test that covers it instead.
 pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     (Point::CameTooLate, CoveringTest::Test("kv-core/src/node/tests/clock.rs")),
+    // No simulated build is old enough to write format 1.
+    (Point::ChainOfTwoFormats, CoveringTest::Test("tests/sim/tests/sim/checkpoint/compression.rs")),
     (Point::CommandsCut, CoveringTest::Test("kv-core/src/node/tests/cut.rs")),
     // A random run has too few keys with a TTL to fill an expiry batch.
     (Point::ExpiryContinued, CoveringTest::Test("kv-core/src/node/tests/expiry.rs")),
@@ -56,8 +58,7 @@ pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     (Point::ProposedTooMuch, CoveringTest::Script("refusal_too_much_undecided")),
     // Only one run in 10,000 reaches this point, which is too rare for a campaign to rely on.
     (Point::RecordNotAdopted, CoveringTest::Script("founding_a_record_for_a_lost_disk")),
-    (Point::RefusedForArc, CoveringTest::Script("refusal_stale_epoch_and_wrong_arc")),
-    (Point::RefusedForEpoch, CoveringTest::Script("refusal_stale_epoch_and_wrong_arc")),
+    (Point::RefusedForArc, CoveringTest::Script("refusal_wrong_arc")),
     (Point::SessionFull, CoveringTest::Script("session_has_a_bound_of_open_writes")),
     // Locks are held for milliseconds, so a random split seldom meets a shared one.
     (Point::SplitMovedSharedLock, CoveringTest::Test("kv-core/src/state/tests/dropped.rs")),

@@ -12,6 +12,7 @@ use fastrand::Rng;
 use kv_core::{
     command::{Action, Condition, Transaction, Write},
     io::{Answer, Consistency, Operation},
+    level::Level,
     range::KeyRange,
     settings::Settings,
     topic::{Awaited, Cursor, Head, Name, Partition, TopicAction, TopicCommand, Wait},
@@ -176,7 +177,8 @@ struct Run {
 
 impl Run {
     fn start(seed: u64) -> Self {
-        let mut cluster = Cluster::new(NODES, 1, &Settings { shards_per_node: 0, ..Settings::default() });
+        let mut cluster =
+            Cluster::new(NODES, 1, Level::NEWEST, &Settings { shards_per_node: 0, ..Settings::default() });
         for node in cluster.nodes() {
             cluster.start(node).expect("a node starts on an empty disk");
         }

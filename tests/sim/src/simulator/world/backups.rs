@@ -24,9 +24,8 @@ use kv_core::{
     disk::DiskError,
     error::{Error, ErrorKind},
     io::{Answer, Operation},
-    level::Level,
     range::KeyRange,
-    types::{Entry, Key, META_SHARD, NodeId, RequestId, ShardId},
+    types::{Entry, Key, NodeId, RequestId, ShardId},
 };
 use kv_judge::history::Moment;
 
@@ -80,9 +79,6 @@ struct RunningBackup {
     cut: Cut,
     /// The shard whose backup requests are deliberately delayed relative to the other shards', if this backup has one.
     late_shard: Option<ShardId>,
-    /// Whether the backup must be a point-in-time view of all shards. False if the cluster's feature level was too low
-    /// to guarantee this when the backup was taken.
-    is_one_moment: bool,
     round_began: u64,
     awaited: usize,
     results: Vec<(Call, Result<BackupAnswer, Error>)>,
@@ -232,12 +228,6 @@ impl World {
             BackupEvent::Arrive(id, cut, call) => {
                 let node = call.node.0 as usize - 1;
                 self.trace.log(self.now, || format!("backup {}: {call:?}", cut.0));
-                if (call.shard, call.step) == (META_SHARD, BackupStep::Prepare)
-                    && let Some(backup) = self.backups.running.get_mut(&cut)
-                    && let Some(process) = &self.machines[node].process
-                {
-                    backup.is_one_moment &= process.node.map().members.level >= Level::SNAPSHOTS;
-                }
                 self.backup_event(BackupEvent::Poll(id, Some((node, self.machines[node].start))));
                 self.ask_as(id, node, call.shard, Operation::Backup(Box::new(BackupRequest::Step(cut, call.step))));
             }
@@ -263,16 +253,7 @@ impl World {
         let awaited = calls.len();
         let results = Vec::new();
         let copies = BTreeMap::new();
-        let running = RunningBackup {
-            began,
-            cut,
-            late_shard,
-            is_one_moment: true,
-            round_began: self.now,
-            awaited,
-            results,
-            copies,
-        };
+        let running = RunningBackup { began, cut, late_shard, round_began: self.now, awaited, results, copies };
         self.backups.running.insert(id, running);
         self.send_steps(id, calls);
     }
@@ -391,10 +372,8 @@ impl World {
         let contents = contents.map_err(|what| (snapshot::NAME, what))?;
         contents.check_all(entries).map_err(|what| (snapshot::NAME, what))?;
 
-        if backup.is_one_moment {
-            let cut = ObservedCut { called: backup.began.micros, answered: self.now, indexes };
-            self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
-        }
+        let cut = ObservedCut { called: backup.began.micros, answered: self.now, indexes };
+        self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
         Ok(contents)
     }
 

@@ -4,7 +4,7 @@
 //! *Not covered*: torn writes and partial survival of unsynced data. A crash here keeps either all unsynced data or
 //! none. The WAL tests, the checkpoint tests and the simulator cover the cases in between.
 
-use kv_core::{settings::Settings, types::NodeId};
+use kv_core::{level::Level, settings::Settings, types::NodeId};
 use kv_sim::script::{cluster::Cluster, commands::run_command};
 
 const SENDER: NodeId = NodeId(1);
@@ -24,7 +24,7 @@ fn run(cluster: &mut Cluster, command: &str) {
 /// Returns a cluster whose third node is so far behind that it needs a Raft snapshot.
 fn cluster_with_lagging_node() -> Cluster {
     let settings = Settings { kept_bytes_max: 4_000, stream_ticks_max: 40, ..Settings::default() };
-    let mut cluster = Cluster::new(3, 1, &settings);
+    let mut cluster = Cluster::new(3, 1, Level::NEWEST, &settings);
     for node in cluster.nodes() {
         cluster.start(node).expect("an empty disk is no reason to refuse");
     }

@@ -24,6 +24,7 @@ pub(super) fn record(members: u64, shards: u32) -> BootstrapRecord {
     };
     BootstrapRecord {
         placement: Default::default(),
+        level: Default::default(),
         members: (1..=members).map(member).collect(),
         shards,
         replication: 3,

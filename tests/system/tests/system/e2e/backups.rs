@@ -90,7 +90,7 @@ async fn a_cluster_that_is_held_at_an_older_level_is_backed_up() {
     let (_directory, store) = store().await;
     let held = TestCluster::start_with(3, None, |config| {
         config.shards = 3;
-        config.settings.level = Level::MEMBERS;
+        config.settings.level = Level::SERVED_MIN;
     });
     let held = held.await.unwrap();
     let drill = Drill::back_up(&client(&held).await, &store, "drill/").await.unwrap();

@@ -4,7 +4,6 @@ use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::{Client, ErrorKind, Outcome};
-use kv_core::level::Level;
 use kv_proto::v1::{self, Durability, Hello, Outcome as WireOutcome, op::Operation, put_request::Condition};
 use kv_server::testing::TestCluster;
 use tonic::Code;
@@ -92,9 +91,8 @@ async fn keys_and_values_out_of_bounds() {
 }
 
 #[tokio::test]
-async fn invalid_shards_epochs_and_options() {
-    // Use the first cluster level. At later levels, only the key determines the shard, so an epoch is never stale.
-    let cluster = TestCluster::start_with(3, None, |config| config.settings.level = Level::FIRST);
+async fn invalid_shards_and_options() {
+    let cluster = TestCluster::start(3);
     let (cluster, client) = add_canary(cluster.await.unwrap()).await;
     let (row, leader) = shard_and_leader_address(&cluster, &client, "witness").await;
     let mut stream = Stream::to(&leader).await;
@@ -103,10 +101,6 @@ async fn invalid_shards_epochs_and_options() {
     let refused = stream.expect_refusal(999, 1, Operation::Put(overwrite.clone())).await;
     assert_eq!((refused.kind(), refused.outcome()), (v1::ErrorKind::Invalid, WireOutcome::NotApplied));
     assert!(refused.message.contains("no shard 999"), "{refused:?}");
-
-    let refused = stream.expect_refusal(row.shard, row.epoch + 1, Operation::Put(overwrite.clone())).await;
-    assert_eq!((refused.kind(), refused.outcome()), (v1::ErrorKind::StaleEpoch, WireOutcome::NotApplied));
-    assert_eq!(refused.row.unwrap().epoch, row.epoch, "it carries the right row");
 
     let other = row.shard % 12 + 1;
     let refused = stream.expect_refusal(other, 0, Operation::Put(overwrite.clone())).await;

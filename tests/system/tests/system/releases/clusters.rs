@@ -2,13 +2,14 @@
 //! per storage engine. All data must be intact when the cluster is opened, after it has upgraded to this build's level
 //! and accepted writes, and after it is killed again and restarted.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use kv_client::{
-    Client, ClientBuilder, ErrorKind, Event, NodeId, Revision, Transaction,
+    Client, ClientBuilder, ErrorKind, Event, NodeId, Outcome, Revision, Transaction,
     admin::{Limits, Rights, Standing},
 };
-use kv_server::{Config, testing::TestCluster};
+use kv_core::level::Level;
+use kv_server::{Config, Host, testing::TestCluster};
 use kv_tests::harness::until;
 use serde_json::Value;
 
@@ -137,9 +138,15 @@ async fn write(client: &Client, folder: &Path) {
 }
 
 async fn start(folder: &Path) -> TestCluster {
+    start_at(folder, Level::NEWEST).await
+}
+
+/// Starts the fixture's nodes as builds of the given feature level.
+async fn start_at(folder: &Path, level: Level) -> TestCluster {
     let configure = |config: &mut Config| {
         let (zone, weight) = [("a", 1), ("b", 1), ("c", 1), ("d", 2)][usize::try_from(config.node.0).unwrap() - 1];
         config.shards = 4;
+        config.settings.level = level;
         config.zone = zone.to_owned();
         config.weight = weight;
         // Ensure that checkpoints are written at the new level during the test, and that no shard is split.
@@ -227,4 +234,80 @@ async fn a_cluster_of_0_1_7_opens_intact() {
 #[tokio::test]
 async fn a_cluster_of_0_1_8_opens_intact_and_releases_its_shared_read_locks() {
     assert_opens_intact("0.1.8", "files").await;
+}
+
+/// Holds the fixture of `release` at its `level`, and upgrades all nodes at once.
+async fn assert_serves_after_a_hold(release: &str, level: Level) {
+    let folder = unpack(&format!("{release}/files-cluster"));
+    let mut cluster = start_at(folder.path(), level).await;
+    let client = builder(&cluster, "").connect().await.unwrap();
+    client.admin().hold_upgrade().await.unwrap();
+    (1..=4).for_each(|node| cluster.kill(node).unwrap());
+    for node in 1..=4 {
+        cluster.configure(node, |config| config.settings.level = Level::NEWEST).unwrap();
+        cluster.restart(node).unwrap();
+    }
+
+    let is_held = async || client.admin().layout().await.ok().filter(|layout| layout.is_level_held).ok_or(());
+    assert_eq!(until(WAIT, is_held).await.unwrap().level, level.0);
+    let is_rejected = async || {
+        let error = client.put("app/early", "rejected").deadline(Duration::from_millis(300)).await.unwrap_err();
+        if error.to_string().contains("`kv upgrade finish`") { Ok(error) } else { Err(error) }
+    };
+    let error = until(WAIT, is_rejected).await.unwrap();
+    assert_ne!(error.kind(), ErrorKind::Invalid, "{error}");
+    assert_eq!(error.outcome(), Outcome::NotApplied, "{error}");
+    assert!(cluster.server(1).unwrap().unready().is_some());
+
+    until(WAIT, async || client.admin().finish_upgrade().await).await.unwrap();
+    check_all(&cluster, folder.path()).await;
+    assert_eq!(client.get("app/early").await.unwrap(), None);
+    until_newest_level(&client).await;
+    write(&client, folder.path()).await;
+}
+
+/// Only levels 3 to 5 can store a hold and are too low to serve.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_cluster_held_below_level_6_serves_once_the_hold_ends() {
+    for (release, level) in [("0.1.2", 3), ("0.1.3", 4), ("0.1.7", 5)] {
+        assert_serves_after_a_hold(release, Level(level)).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_cluster_with_a_dead_member_serves_at_level_6_and_rises_after_its_removal() {
+    for release in ["0.1.1", "0.1.2", "0.1.3", "0.1.7", "0.1.8"] {
+        let folder = unpack(&format!("{release}/files-cluster"));
+        fs::remove_dir_all(folder.path().join("4")).unwrap();
+        let cluster = start(folder.path()).await;
+        let client = builder(&cluster, "").connect().await.unwrap();
+        check_keys(&client, folder.path()).await;
+        write(&client, folder.path()).await;
+        assert_eq!(client.admin().layout().await.unwrap().level, Level::SERVED_MIN.0, "{release}");
+
+        let removal = client.admin().remove([NodeId(4)]).allow_fewer_replicas().wait(WAIT).await.unwrap();
+        assert!(removal.is_done(), "{release}: {removal:?}");
+        until_newest_level(&client).await;
+    }
+}
+
+#[test]
+fn a_check_rejects_a_rolling_upgrade_from_below_level_6() {
+    for (archive, node, level) in [
+        ("0.1.0/sled-stopped", "sled-stopped", Some(1)),
+        ("0.1.7/files-cluster", "4", Some(5)),
+        ("0.1.8/files-cluster", "1", None),
+    ] {
+        let folder = unpack(archive);
+        let config = Config::new(NodeId(1), [(NodeId(1), "127.0.0.1:1".to_owned())].into(), folder.path().join(node));
+        match (Host::check(config, 1), level) {
+            (Ok(()), None) => {}
+            (Err(failure), Some(level)) => {
+                assert!(failure.message.contains(&format!("at level {level}, and a rolling")), "{failure}")
+            }
+            (checked, _) => panic!("{archive}: {checked:?}"),
+        }
+    }
 }

@@ -35,6 +35,7 @@ fn map() -> ShardMap {
 
     let mut map = BootstrapRecord {
         placement: Default::default(),
+        level: Default::default(),
         members,
         shards: 4,
         replication: 3,

@@ -181,11 +181,6 @@ pub(crate) struct Keys {
     /// requests are always logged [default: acts].
     #[arg(long, env = "KV_AUDIT", value_name = "LEVEL")]
     audit: Option<String>,
-    /// Keep new features and formats disabled until `kv upgrade finish`, so that upgraded nodes can be rolled back.
-    #[arg(long, env = "KV_HOLD_LEVEL", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
-    #[serde(default, deserialize_with = "toml_values::switch")]
-    hold_level: Option<bool>,
     /// After a shutdown signal, report not ready but keep serving for this long, so that load balancers can remove the
     /// node first [default: 0].
     #[arg(long, env = "KV_STOP_DELAY_MS", value_name = "MS", value_parser = flag_values::whole_millis::<u32>)]
@@ -321,7 +316,7 @@ impl Keys {
     /// Fills in every setting that is unset in `self` from `other`.
     pub(super) fn or(self, other: Self) -> Self {
         first_of!(self, other;
-            peers, cluster_id, hold_level, stop_delay_ms,
+            peers, cluster_id,   stop_delay_ms,
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, ui, ui_write, traces, http_hosts, http_origins, http_connections_max, watch_history_bytes,
@@ -463,7 +458,6 @@ impl Keys {
         config.merge_room = self.merge_room;
         config.sets_watch_history = self.watch_history_bytes.is_some();
         config.compression = !self.no_compression.unwrap_or(false);
-        config.hold_level = self.hold_level.unwrap_or(false);
         config.insecure = self.insecure.unwrap_or(false);
         config.connections_max = self.connections_max.unwrap_or(config.connections_max);
         config.http_connections_max = self.http_connections_max;

@@ -1,8 +1,6 @@
 //! Plan parameters for backups; see [`crate::simulator::world::backups`]. Ordinary seeds only take backups if they also
 //! use [snapshots](super::snapshots).
 
-use kv_core::level::Level;
-
 use crate::simulator::plan::Plan;
 
 /// Parameters for the backups that simulated operators take during a run.
@@ -22,19 +20,10 @@ pub struct Backups {
 }
 
 impl Plan {
-    /// Turns the plan into a run that focuses on backups. A third of these runs stay at cluster feature level 4, to
-    /// test the older backup protocol in which the client pauses writes on each shard itself.
-    pub fn focus_on_backups(&mut self) {
-        self.add_backups();
-        if self.stream("level of backups").u32(..3) == 0 {
-            self.members.level = Level::FOURTH.0;
-        }
-    }
-
     /// Adds simulated operators who take backups. In three quarters of the runs, also makes the run short, with many
     /// cross-shard transactions, replica moves and splits. The remaining runs keep their generated parameters, such as
     /// node joins, older builds and state corruption.
-    pub(super) fn add_backups(&mut self) {
+    pub fn focus_on_backups(&mut self) {
         self.disable_cuts();
         let mut rng = self.stream("aimed at backups");
         if rng.u32(..4) > 0 {

@@ -162,17 +162,13 @@ impl Plan {
         self.draw_shared_locks();
     }
 
-    /// Adds bursts of readers of one key to most runs. A quarter of the runs begin at level 5, where read locks are
-    /// exclusive. Their level rises when the last node is upgraded, which may be only after the faults have stopped.
+    /// Adds bursts of readers of one key to most runs. A quarter of the runs upgrade nodes meanwhile.
     fn draw_shared_locks(&mut self) {
         let mut rng = self.stream("shared locks");
         self.data.shared_percent = [0, 10, 40][rng.usize(..3)];
         if rng.u32(..4) == 0 {
             self.members.older = rng.u64(1..=self.nodes.min(2));
-            self.members.third = self.nodes;
-            self.members.fifth = self.nodes;
             self.members.upgrades = 20.0 + 40.0 * rng.f64();
-            self.members.sixth = rng.u64(..self.members.older);
         }
     }
 }

@@ -10,27 +10,14 @@ use crate::simulator::plan::{FaultSelection, Plan, mix};
 /// abandoned split uses up a shard id.
 const ABANDONED_SPLITS_MAX: u64 = 64;
 
+/// The feature level of the older build, which nodes run before they are upgraded or after they are downgraded.
+pub(crate) const OLDER_BUILD: Level = Level::SERVED_MIN;
+
 /// Parameters for the builds that nodes run, and for how nodes and replicas are added and removed during a run.
 #[derive(Clone, Debug)]
 pub struct Members {
-    /// The feature level of the newest build in the run. At level 1 (release 0.1.0), membership never changes.
-    pub level: u32,
     /// Number of initial members that start with an older build. If 0, no node is ever downgraded.
     pub older: u64,
-    /// Number of nodes whose older build is release 0.1.1 rather than 0.1.0. A node runs its older build before it is
-    /// upgraded, or after it is downgraded.
-    pub second: u64,
-    /// Number of nodes whose older build is release 0.1.2 rather than an earlier one. A node runs its older build
-    /// before it is upgraded, or after it is downgraded. This is either 0 or the total number of nodes.
-    pub third: u64,
-    /// Number of nodes whose older build is release 0.1.3 rather than 0.1.2. A node runs its older build before it is
-    /// upgraded, or after it is downgraded.
-    pub fourth: u64,
-    /// Number of nodes whose older build has level 5, like release 0.1.7, rather than a lower level. A node runs its
-    /// older build before it is upgraded, or after it is downgraded.
-    pub fifth: u64,
-    /// Number of nodes whose older build has level 6, like release 0.1.8, rather than a lower level.
-    pub sixth: u64,
     /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
     /// Probability, in percent, that a node whose binary is replaced gets an older release instead of the newest one.
@@ -67,13 +54,7 @@ impl Default for Members {
     /// Returns parameters in which all nodes run the newest build and membership never changes.
     fn default() -> Self {
         Self {
-            level: Level::NEWEST.0,
             older: 0,
-            second: 0,
-            third: 0,
-            fourth: 0,
-            fifth: 0,
-            sixth: 0,
             upgrades: 0.0,
             back_percent: 0,
             joins: 0,
@@ -113,7 +94,6 @@ impl Members {
 
         Self {
             older: if is_mixed { older } else { 0 },
-            second: if is_mixed { [0, 1, nodes, nodes][Rng::with_seed(mix(seed, "second")).usize(..4)] } else { 0 },
             upgrades: if is_mixed { upgrades } else { 0.0 },
             back_percent: if is_mixed { back_percent } else { 0 },
             joins,
@@ -134,26 +114,6 @@ impl Members {
     pub fn has_changes(&self) -> bool {
         self.joins > 0 || self.moves + self.stands + self.settings > 0.0 || self.splits > 0 || self.own_splits > 0
     }
-
-    /// Returns the feature level of the older build that the given initial member starts with or is downgraded to.
-    #[must_use]
-    pub fn older_build(&self, node: u64) -> Level {
-        let build = match node {
-            _ if node <= self.sixth => Level(6),
-            _ if node <= self.fifth => Level(5),
-            _ if node <= self.fourth => Level::FOURTH,
-            _ if node <= self.third => Level::THIRD,
-            _ if node <= self.second => Level::MEMBERS,
-            _ => Level::FIRST,
-        };
-        build.min(self.newest())
-    }
-
-    /// Returns the feature level of the newest build in the run.
-    #[must_use]
-    pub fn newest(&self) -> Level {
-        Level(self.level)
-    }
 }
 
 impl Plan {
@@ -163,11 +123,10 @@ impl Plan {
         self.nodes + self.members.joins
     }
 
-    /// Returns the highest feature level that the initial members may use to compute the initial shard map. The
-    /// simulator's checkers need to know that map in advance, so it must be the same whether or not nodes are upgraded
-    /// before bootstrap.
+    /// Returns the feature level at which the cluster is bootstrapped. The simulator's checkers need to know the initial
+    /// map in advance, so the level must be the same whether or not nodes are upgraded before bootstrap.
     pub(crate) fn bootstrap_level(&self) -> Level {
-        if self.members.older > 0 && self.members.third == 0 { Level::MEMBERS } else { self.members.newest() }
+        if self.members.older > 0 { OLDER_BUILD } else { Level::NEWEST }
     }
 
     /// Returns the highest shard id that can occur in this run.
@@ -183,8 +142,7 @@ impl Plan {
     #[must_use]
     pub fn node_settings(&self, level: Level) -> Settings {
         let shards_max = (self.shards + self.members.own_splits) as usize;
-        let read_lease = self.settings.read_lease && level >= Level::MEMBERS;
-        Settings { level, shards_max, read_lease, ..self.settings.clone() }
+        Settings { level, shards_max, ..self.settings.clone() }
     }
 
     /// Generates the thresholds for automatic splits (shard size and shards per node), and the rate limit for replica

@@ -9,7 +9,7 @@ impl Plan {
     pub fn focus_on_topics(&mut self) {
         let mut rng = self.stream("aimed at topics");
         if rng.u32(..3) == 0 {
-            self.add_backups()
+            self.focus_on_backups()
         } else {
             self.focus_on_transactions()
         }
@@ -23,14 +23,10 @@ impl Plan {
         };
         self.draw_forger();
 
-        // Raise the feature level from 3 or 4 while the topic is in use.
+        // Raise the feature level while the topic is in use.
         if rng.u32(..3) == 0 {
             self.members.older = rng.u64(1..=self.nodes);
-            self.members.third = self.nodes;
             self.members.upgrades = 6.0 + 30.0 * rng.f64();
-            self.members.fifth = 0;
-            self.members.sixth = 0;
-            self.members.fourth = if rng.bool() { self.nodes } else { 0 };
         }
     }
 }

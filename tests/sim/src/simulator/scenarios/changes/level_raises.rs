@@ -1,122 +1,72 @@
-//! Scenarios in which the cluster's feature level rises to 4 during a move or a split. The first files use format 1,
-//! and later ones use format 2.
+//! Scenarios in which an upgrade hold ends, and the cluster's feature level rises, during a move or a split.
 
-use kv_core::{io::Input, level::Level, types::NodeId};
+use kv_core::{command::ClusterCommand, io::Operation, level::Level, policy::PolicyChange, types::META_SHARD};
 
 use super::{
     catch_up,
     stage::{SECOND, SHARD, ScenarioDriver, StepResult},
 };
-use crate::{
-    disk::COMPRESSED_FORMAT,
-    simulator::{
-        plan::{Plan, Storage},
-        world::World,
-    },
-};
+use crate::simulator::{plan::Plan, world::World};
 
-/// The uncompressed checkpoint file format, which is used below feature level 4.
-const RAW_FORMAT: u8 = 1;
-
-/// Starts one node on a level 3 build, so that the cluster starts at feature level 3.
-pub(super) fn third_level(plan: &mut Plan) {
+/// Starts one node on the older build, so that the cluster starts at that build's feature level.
+pub(super) fn older_node(plan: &mut Plan) {
     plan.members.older = 1;
-    plan.members.third = 1;
     plan.settings.raise_ticks = 2;
-    plan.storage = Storage { compression_percent: 100, ..Storage::MIXED };
 }
 
-pub(super) fn third_level_and_little_memory(plan: &mut Plan) {
+pub(super) fn older_node_and_little_memory(plan: &mut Plan) {
     catch_up::little_memory(plan);
-    third_level(plan);
+    older_node(plan);
 }
 
-pub(super) fn third_level_and_frequent_marks(plan: &mut Plan) {
-    plan.settings.checkpoint_ticks = 20;
-    third_level(plan);
-}
-
-/// Raises the cluster's feature level to 4, which enables compression, while a replica move is sending the uncompressed
-/// base file. A later Raft snapshot must add compressed delta files on top of that base.
+/// Raises the cluster's feature level while a replica move is sending the base file.
 pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     upgrade_with_a_hold(stage)?;
     let (_, receiver) = catch_up::begin(stage)?;
     stage.until("the base is under way", |world| catch_up::streams(world, receiver) != Ok(0))?;
 
-    hold_level(stage.world, false);
-    let has_arrived = stage
-        .until("a further round brings format 2", |world| has_file(world, receiver, "/staging-", COMPRESSED_FORMAT));
+    let has_risen = end_the_hold(stage);
     catch_up::end_with_one_base(stage, receiver);
-    has_arrived
+    has_risen
 }
 
-/// Raises the cluster's feature level during a shard split, after a node has started writing the child shard's base
-/// file but before the Raft entry that performs the split.
+/// Raises the cluster's feature level once a shard split is planned.
 pub(super) fn during_a_split(stage: &mut ScenarioDriver) -> StepResult {
     upgrade_with_a_hold(stage)?;
-    let [a, b, c, ..] = stage.nodes(SHARD);
-
-    // The split waits for a majority of replicas to copy their files, so stall two checkpoint threads. No step is
-    // scheduled while `step_scheduled` is already set.
-    let is_idle =
-        |world: &World, node: usize| world.machines[node].process.as_ref().is_some_and(|it| !it.step_scheduled);
-    stage.until("two checkpoint threads rest", |world| is_idle(world, b) && is_idle(world, c))?;
-    for node in [b, c] {
-        set_step_scheduled(stage.world, node, true);
-    }
-    let directory = raise_after_the_first_copy(stage, a);
-    for node in [b, c] {
-        set_step_scheduled(stage.world, node, false);
-        stage.world.schedule_step(node);
-    }
-
-    let directory = directory?;
-    stage.until("the child's files have both formats", |world| {
-        has_file(world, a, &directory, RAW_FORMAT) && has_file(world, a, &directory, COMPRESSED_FORMAT)
-    })?;
+    stage.request_split()?;
+    end_the_hold(stage)?;
     stage.until_split()
 }
 
-/// Requests a shard split, and raises the cluster's feature level once `node` has started copying files for the child
-/// shard. Returns the directory of that node's replica of the child shard.
-fn raise_after_the_first_copy(stage: &mut ScenarioDriver, node: usize) -> Result<String, &'static str> {
-    stage.request_split()?;
-    let split = stage.world.membership.map.members.splits.get(&SHARD).ok_or("the split is planned")?;
-    let place = split.replicas.iter().find(|place| place.node == NodeId(node as u64 + 1));
-    let directory = format!("/r{}/", place.ok_or("the node gets the child")?.replica.0);
-    stage.until("the child has a base", |world| has_file(world, node, &directory, RAW_FORMAT))?;
-
-    hold_level(stage.world, false);
-    stage.until("the shard has level 4", |world| world.observer.level(SHARD) >= Some(Level::COMPRESSION))?;
-    Ok(directory)
-}
-
-/// Upgrades the one node that runs an older build, but prevents the cluster's feature level from rising above 3. The
-/// scenario can then let the level rise at any time, without another restart.
+/// Upgrades the one node that runs the older build, but keeps the cluster's feature level from rising. The scenario can
+/// then let the level rise at any time, without another restart.
 fn upgrade_with_a_hold(stage: &mut ScenarioDriver) -> StepResult {
-    hold_level(stage.world, true);
+    hold_level(stage, true)?;
     stage.world.upgrade_all();
     stage.until("the upgraded node runs", |world| world.machines[0].process.is_some())?;
-    hold_level(stage.world, true);
 
     stage.run_for(4 * SECOND);
-    (stage.world.observer.level(SHARD) == Some(Level::THIRD)).ok_or("the shard stays at level 3")
+    (stage.world.observer.level(SHARD) < Some(Level::NEWEST)).ok_or("the shard keeps its level")
 }
 
-fn hold_level(world: &mut World, is_held: bool) {
-    for node in 0..world.machines.len() {
-        world.enqueue_input(node, Input::HoldLevel(is_held));
+fn end_the_hold(stage: &mut ScenarioDriver) -> StepResult {
+    hold_level(stage, false)?;
+    stage.until("the shard has the newest level", |world| world.observer.level(SHARD) == Some(Level::NEWEST))
+}
+
+fn hold_level(stage: &mut ScenarioDriver, is_held: bool) -> StepResult {
+    let is_stored = |world: &World| {
+        let leader = world.leader_of(META_SHARD).and_then(|leader| world.machines[leader].process.as_ref());
+        leader.and_then(|leader| leader.node.policy()).is_some_and(|policy| policy.holds_level == is_held)
+    };
+    for _ in 0..30 {
+        if let Some(leader) = stage.world.leader_of(META_SHARD) {
+            let command = ClusterCommand::Policy(PolicyChange::HoldLevel(is_held));
+            stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(command)));
+        }
+        if stage.within(SECOND, is_stored) {
+            return Ok(());
+        }
     }
-}
-
-fn set_step_scheduled(world: &mut World, node: usize, is_scheduled: bool) {
-    if let Some(process) = &mut world.machines[node].process {
-        process.step_scheduled = is_scheduled;
-    }
-}
-
-/// Returns whether the node has a checkpoint file in the given format whose path contains `part`.
-fn has_file(world: &World, node: usize, part: &str, format: u8) -> bool {
-    let files = world.machines[node].disk.checkpoint_files();
-    files.iter().any(|file| file.format == format && file.path.contains(part))
+    Err("the hold is stored")
 }

@@ -64,7 +64,7 @@ const SCENARIOS: &[Scenario] = &[
     ("the leader crashes with the drop, and all before their merges", frequent_marks, splits::drop_interrupted),
     ("a replica applies two splits and their drops at once", two_splits, splits::drops_replayed),
     ("a shard moves before its dropped half is merged away", short_log, splits::move_after_drop),
-    ("all nodes crash in a split below level 3, which discards each key", second_level, splits::all_crash),
+    ("all nodes crash in a split, one of them with the older build", level_raises::older_node, splits::all_crash),
     ("an empty node claims the address of a living member", replacements::spares, replacements::living_member),
     ("a disk is lost while its shard has no majority", replacements::spares, replacements::no_quorum),
     ("a disk is lost twice among partitions", replacements::spares, replacements::lost_twice),
@@ -80,16 +80,8 @@ const SCENARIOS: &[Scenario] = &[
     ),
     ("a host with three members is lost", hosts::three_members, hosts::host_is_lost),
     ("an empty node comes while repairs are paused", replacements::spares, replacements::paused),
-    (
-        "the level rises to 4 between two rounds of a move",
-        level_raises::third_level_and_little_memory,
-        level_raises::during_a_move,
-    ),
-    (
-        "the level rises to 4 between two copies of a split",
-        level_raises::third_level_and_frequent_marks,
-        level_raises::during_a_split,
-    ),
+    ("the level rises during a move", level_raises::older_node_and_little_memory, level_raises::during_a_move),
+    ("the level rises during a split", level_raises::older_node, level_raises::during_a_split),
     ("a dead node's replica is replaced at the default rate", repairs::default_rate, repairs::accelerated_repair),
     ("a dead node's replica is replaced at a chosen rate", repairs::chosen_rate, repairs::rate_limited_repair),
     ("a dead node's replica is replaced at a raised rate", repairs::raised_rate, repairs::accelerated_repair),
@@ -132,10 +124,6 @@ pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
 }
 
 fn default_plan(_: &mut Plan) {}
-
-fn second_level(plan: &mut Plan) {
-    plan.members.level = 2;
-}
 
 fn two_splits(plan: &mut Plan) {
     plan.members.splits = 2;

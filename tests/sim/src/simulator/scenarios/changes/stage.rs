@@ -53,10 +53,12 @@ impl<'a> ScenarioDriver<'a> {
         Self { away: Vec::new(), step_micros: world.plan.costs.step_micros, world }
     }
 
-    /// Waits until the feature level allows membership changes, then runs the workload for one to two seconds so that
+    /// Waits until the meta shard has stored the shard map, then runs the workload for one to two seconds so that
     /// there is some data.
     pub(crate) fn begin(&mut self) -> StepResult {
-        self.until("the level is raised", |world| world.observer.level(SHARD) >= Some(Level::MEMBERS))?;
+        self.until("the map is stored", |world| {
+            world.membership.map.members.level > Level::FIRST && world.observer.map().is_some()
+        })?;
         let micros = self.world.plan.stream("first order").u64(SECOND..2 * SECOND);
         self.run_for(micros);
         Ok(())

@@ -24,12 +24,10 @@ pub(super) fn large_shard(plan: &mut Plan) {
     plan.costs.step_micros = MILLI;
 }
 
-/// Like [`large_shard`], but one node runs a build of level 5, so no node reports on its copy.
+/// Like [`large_shard`], but one node runs the older build.
 pub(super) fn older_node(plan: &mut Plan) {
     large_shard(plan);
     plan.members.older = 1;
-    plan.members.third = plan.nodes;
-    plan.members.fifth = 1;
 }
 
 /// Restarts both followers when the shard map lists them as ready, which makes them lose their advance copies.

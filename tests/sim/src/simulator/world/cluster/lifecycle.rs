@@ -136,7 +136,6 @@ impl World {
     pub(crate) fn on_started(&mut self, node: usize, start: u64, recovered: &Recovered, outputs: &mut Vec<Output>) {
         self.counts.starts += 1;
         self.observe_start(node, recovered);
-        self.check_file_formats(node);
         self.record_on_tape(node, || TapeEvent::Opened(recovered.clone()));
         self.observe_turn(node, outputs);
         self.perform(node, outputs);

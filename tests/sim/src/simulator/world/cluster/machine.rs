@@ -196,12 +196,10 @@ pub fn bootstrap_record(plan: &Plan) -> BootstrapRecord {
         })
         .collect();
 
-    let has_groups = plan.founding.from_empty
-        && plan.bootstrap_level() >= Level::ZONE_PLACEMENT
-        && plan.replication > 1
-        && plan.nodes >= 2 * plan.replication;
+    let has_groups = plan.founding.from_empty && plan.replication > 1 && plan.nodes >= 2 * plan.replication;
     BootstrapRecord {
         placement: if has_groups { bootstrap::Placement::ByZones } else { bootstrap::Placement::ByLoad },
+        level: plan.bootstrap_level(),
         members,
         shards: plan.shards as u32,
         replication: plan.replication as u32,
@@ -234,7 +232,7 @@ impl Machine {
             crash_in_long_append: None,
             member: (plan.founding.from_empty && id.0 <= plan.nodes)
                 .then(|| Member::new(id, plan, plan.founding.cut_percent)),
-            build: if id.0 <= plan.members.older { plan.members.older_build(id.0) } else { plan.members.newest() },
+            build: if id.0 <= plan.members.older { plan.bootstrap_level() } else { Level::NEWEST },
             required: Level::FIRST,
             join_response: None,
             bootstrap_record: bootstrap_record(plan),

@@ -23,8 +23,8 @@ impl DataClients {
                 let by = self.last as i64 * if self.rng.bool() { 1 } else { -1 };
                 Action::Increment(by, self.rng.bool().then_some(ttl), self.draw_bounds(&key, by))
             }
-            6 if self.keeps_deadlines && self.rng.bool() => Action::Persist,
-            7 if self.keeps_deadlines && self.rng.bool() => Action::PutKeepingTtl(self.value(0)),
+            6 if self.rng.bool() => Action::Persist,
+            7 if self.rng.bool() => Action::PutKeepingTtl(self.value(0)),
             5 | 6 => Action::Renew(ttl),
             7 => Action::Put(self.value(0)),
             _ => Action::PutWithTtl(self.value(0), ttl),
@@ -65,7 +65,7 @@ impl DataClients {
     pub(super) fn lifetime(&mut self, ttl: Ttl, one_in: u32) -> Lifetime {
         match self.rng.u32(..3 * one_in) {
             0..3 => Lifetime::For(ttl),
-            drawn if drawn.is_multiple_of(3) && self.keeps_deadlines => Lifetime::Kept,
+            drawn if drawn.is_multiple_of(3) => Lifetime::Kept,
             _ => Lifetime::Forever,
         }
     }
@@ -175,8 +175,7 @@ impl World {
         }
         let is_increment =
             matches!(operation, Operation::Write { write, .. } if matches!(write.action, Action::Increment(..)));
-        // The forger also sends commands that need a feature level that the run never reaches.
-        let is_known_to_all = self.plan.members.older == 0 && operation.level() <= self.plan.members.newest();
+        let is_known_to_all = operation.level() <= self.plan.bootstrap_level();
         if let Err(error) = result
             && error.kind() == ErrorKind::Invalid
             && !is_increment

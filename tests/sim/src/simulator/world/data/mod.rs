@@ -111,9 +111,6 @@ pub(crate) struct DataClients {
     /// Whether the cluster lost committed entries in a recovery. If so, the scan, watch, transaction and topic checks
     /// are disabled, and replicas are only compared with the reference model.
     is_after_loss: bool,
-    /// Whether generated writes may use the options to keep or remove a key's expiry deadline. False if the run has
-    /// older builds, since the cluster would just reject such writes.
-    keeps_deadlines: bool,
     /// The random stream for the bounds of increments, or `None` if the run never supports bounds.
     bounds_rng: Option<Rng>,
     /// The random stream that gives TTLs to the increments in transactions, or `None` if the run never supports them.
@@ -141,11 +138,8 @@ impl DataClients {
             lateness: LatenessChecker::default(),
             tables: Vec::new(),
             is_after_loss: false,
-            bounds_rng: (plan.members.newest() >= kv_core::level::Level::BOUNDED_INCREMENTS)
-                .then(|| plan.stream("bounds")),
-            counter_ttl_rng: (plan.members.newest() >= kv_core::level::Level::EXPIRING_INCREMENTS)
-                .then(|| plan.stream("counter TTLs")),
-            keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::KEPT_DEADLINES,
+            bounds_rng: (true).then(|| plan.stream("bounds")),
+            counter_ttl_rng: (true).then(|| plan.stream("counter TTLs")),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Simulates mixed-version clusters. Some nodes start on release 0.1.0 or 0.1.1, and are upgraded to the newest build
-//! one at a time, in any order.
+//! Simulates mixed-version clusters. Some nodes start on the level of the last release, and are upgraded to the
+//! newest build one at a time, in any order.
 //!
 //! Some nodes are downgraded again, which works until the cluster's feature level is raised. A node that is downgraded
 //! after that finds that its data directory was written by a newer build, or that every peer rejects it. It changes
@@ -11,7 +11,7 @@
 use kv_core::level::Level;
 
 use super::{MemberEvent, World};
-use crate::{invariants::shards::format_follows_level, simulator::world::random};
+use crate::simulator::world::random;
 
 /// Maximum time for which a node is down while its build is changed, in microseconds.
 const DOWN_MICROS_MAX: u64 = 2_000_000;
@@ -37,8 +37,7 @@ impl World {
         let downgrades = rng.u32(..100) < self.plan.members.back_percent && self.plan.members.older > 0;
         let node = rng.usize(..self.plan.nodes as usize);
         let down_micros = rng.u64(..=DOWN_MICROS_MAX);
-        let build =
-            if downgrades { self.plan.members.older_build(node as u64 + 1) } else { self.plan.members.newest() };
+        let build = if downgrades { self.plan.bootstrap_level() } else { Level::NEWEST };
         if self.machines[node].build != build {
             *(if downgrades { &mut self.counts.downgraded } else { &mut self.counts.upgraded }) += 1;
             self.begin_build(node, build, down_micros);
@@ -57,27 +56,9 @@ impl World {
     /// Upgrades all nodes to the newest build at the end of the fault phase.
     pub(crate) fn upgrade_all(&mut self) {
         for node in 0..self.machines.len() {
-            if self.machines[node].build != self.plan.members.newest() {
-                self.begin_build(node, self.plan.members.newest(), 0);
+            if self.machines[node].build != Level::NEWEST {
+                self.begin_build(node, Level::NEWEST, 0);
             }
-        }
-    }
-
-    /// Checks that a node's checkpoint files only use formats that the feature levels of the cluster and of the node's
-    /// build allow, so that an older build can still read them.
-    pub(crate) fn check_file_formats(&mut self, node: usize) {
-        let machine = &self.machines[node];
-        let known_level = self.membership.map.members.level;
-        // A build that is not running yet may still be rejected by its data directory.
-        let build = if machine.process.is_some() { machine.build } else { Level::NEWEST };
-        if known_level.min(build) >= Level::COMPRESSION || self.is_rolled_back(node) {
-            return;
-        }
-
-        // A level increase takes effect when it commits, even if no node has published the new shard map yet.
-        let level = known_level.max(self.observer.cluster_level());
-        if let Err(what) = format_follows_level::check(&machine.disk.checkpoint_files(), level, build) {
-            self.fail(format_follows_level::NAME, format!("on node {}, {what}", node + 1));
         }
     }
 
@@ -85,7 +66,7 @@ impl World {
     /// directory.
     pub(crate) fn start_newer(&mut self, node: usize) {
         self.counts.builds_refused += 1;
-        self.machines[node].build = self.plan.members.newest();
+        self.machines[node].build = Level::NEWEST;
         let after = self.membership.builds_rng.u64(..=DOWN_MICROS_MAX);
         self.schedule_start(node, after);
     }

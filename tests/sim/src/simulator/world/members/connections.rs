@@ -21,12 +21,11 @@ use kv_core::{
     level::Level,
     log::record::EntryKind,
     message::{PeerMessage, RaftMessage},
-    shard_map::{Members, Standing},
-    types::{MapVersion, NodeId},
+    shard_map::Standing,
+    types::NodeId,
 };
 
 use super::{MemberEvent, World};
-use crate::disk::{COMPRESSED_FORMAT, checkpoint_format};
 
 /// Interval at which a node checks its peer connections, in microseconds.
 const POLL_MICROS: u64 = 250_000;
@@ -68,10 +67,7 @@ impl World {
     /// Schedules a newly started process to connect to its peers.
     pub(crate) fn begin_connections(&mut self, node: usize) {
         let start = self.machines[node].start;
-        // Release 0.1.0 also opens connections, but does not report them to its core.
-        if self.machines[node].build >= Level::MEMBERS {
-            self.push_member_event(0, MemberEvent::Connections { node, start });
-        }
+        self.push_member_event(0, MemberEvent::Connections { node, start });
     }
 
     /// Closes the peer connections of a process that exited, as its kernel would. After a power loss, they stay open.
@@ -197,7 +193,7 @@ impl World {
         let own = NodeId(from as u64 + 1);
         let member_state = self.machines[to].process.as_ref().map(|process| {
             let map = process.node.map();
-            let is_known = map.members.level < Level::MEMBERS || map.nodes.iter().any(|node| node.node == own);
+            let is_known = map.nodes.iter().any(|node| node.node == own);
             (map.members.standing(own), is_known)
         });
         match member_state {
@@ -235,33 +231,14 @@ fn level_needed(message: &PeerMessage) -> Level {
     match message {
         PeerMessage::Raft { message, .. } => level_of_raft(message),
         PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
-        PeerMessage::SnapshotChunk { offset: 0, bytes, .. } if checkpoint_format(bytes) == Some(COMPRESSED_FORMAT) => {
-            Level::COMPRESSION
-        }
-        PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
         PeerMessage::ClusterTell(command) => command.level(),
         PeerMessage::Step { step, .. } => step.level(),
-        PeerMessage::Cut(_) => Level::SNAPSHOTS,
-        PeerMessage::SplitCopy { .. } => Level::SPLIT_COPY_REPORTS,
-        PeerMessage::Time { .. } => Level::SHARED_TIME,
         PeerMessage::Settings(settings) => settings.level(),
-        PeerMessage::Ping(_) | PeerMessage::Pong(_) => Level::SLOW_NODES,
-        PeerMessage::MapChanges(_)
-        | PeerMessage::DiskUsage(_)
-        | PeerMessage::UsersVersion(_)
-        | PeerMessage::UsersTell { .. }
-        | PeerMessage::CreateReplica { .. }
-        | PeerMessage::StepAnswer { .. }
-        | PeerMessage::Unheard { .. } => Level::MEMBERS,
-        _ => Level::FIRST,
+        _ => Level::SERVED_MIN,
     }
 }
 
 fn level_of_raft(message: &RaftMessage) -> Level {
-    let is_changed = message.snapshot.as_ref().is_some_and(|mark| mark.configuration.plan > MapVersion(0));
-    let entries = message.entries.iter().map(|entry| match entry.kind {
-        EntryKind::Commands => level_of(&entry.data).max(Level::FIRST),
-        EntryKind::Configuration | EntryKind::ConfigurationV2 => Level::MEMBERS,
-    });
-    entries.fold(if is_changed { Level::MEMBERS } else { Level::FIRST }, Level::max)
+    let commands = message.entries.iter().filter(|entry| entry.kind == EntryKind::Commands);
+    commands.map(|entry| level_of(&entry.data)).fold(Level::SERVED_MIN, Level::max)
 }

@@ -32,10 +32,6 @@ impl World {
     /// Runs the simulation until membership stops changing, and checks the final state. Fails the run if membership has
     /// not converged by the time `limit`.
     pub(crate) fn await_stable_membership(&mut self, limit: u64) {
-        if self.plan.members.newest() < Level::MEMBERS {
-            return;
-        }
-
         let mut moves = MovesEnd::within(self.plan.quiet_micros_max);
         let mut operations_at = self.now;
         while self.failure.is_none() {
@@ -64,7 +60,7 @@ impl World {
             return Some(("who joins is a member", what));
         }
 
-        let newest = self.plan.members.newest();
+        let newest = Level::NEWEST;
         let lower = self.shards().into_iter().find(|shard| self.observer.level(*shard) != Some(newest));
         if let Some(shard) = lower {
             let levels: Vec<_> = self.machines.iter().map(|machine| machine.build).collect();
@@ -121,7 +117,7 @@ impl World {
         let leader = self.leader_of(META_SHARD).and_then(|leader| self.machines[leader].process.as_ref());
         let node = &leader.ok_or("the meta shard has no leader")?.node;
         let map = node.map();
-        if map.members.level < Level::LEADER_PLACEMENT || map.members.awaits_acceptance {
+        if map.members.awaits_acceptance {
             return Ok(());
         }
 

@@ -15,7 +15,6 @@ use kv_core::{
     command::{self, ClusterCommand},
     disk::FileDisk,
     error::{Error, ErrorKind},
-    level::Level,
     shard_map::ShardMap,
     types::{Incarnation, NodeId},
 };
@@ -59,7 +58,7 @@ pub(crate) struct JoinAccepted {
 
 impl Joiner {
     pub(super) fn new(plan: &Plan, number: u64, rng: &mut Rng) -> Self {
-        let is_hosted = number < plan.members.hosted && plan.members.newest() >= Level::HOSTS;
+        let is_hosted = number < plan.members.hosted;
         let host = is_hosted.then(|| NodeId(1 + (plan.seed % plan.nodes + number / 2) % plan.nodes));
         Self { incarnation: Incarnation(rng.u128(..)), claims: None, host, attempts: 0, node: None, was_removed: false }
     }
@@ -109,9 +108,6 @@ impl World {
         let here = &mut self.membership.joiners[joiner];
         if here.node.is_some() || here.was_removed {
             return;
-        }
-        if here.host.is_some() && self.membership.map.members.level < Level::HOSTS {
-            return self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
         }
 
         here.attempts += 1;
@@ -217,7 +213,6 @@ impl World {
     pub(crate) fn still_joining(&self) -> Option<String> {
         let is_waiting = |joiner: &Joiner| joiner.node.is_none() && !joiner.was_removed;
         let waits = self.membership.joiners.iter().position(is_waiting)?;
-        let is_possible = self.plan.members.newest() >= Level::MEMBERS;
-        is_possible.then(|| format!("machine {waits} has not joined"))
+        Some(format!("machine {waits} has not joined"))
     }
 }

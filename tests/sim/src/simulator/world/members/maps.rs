@@ -9,7 +9,6 @@
 use kv_core::{
     disk::{DiskError, DiskErrorKind},
     identity::{load_map, store_map},
-    level::Level,
     shard_map::{NodeDescription, ShardMap},
     types::NodeId,
 };
@@ -47,15 +46,11 @@ impl Machine {
         }
     }
 
-    /// Loads the shard map that the node last stored on its disk. Returns `None` if there is none, or if the node's
-    /// build is too old to store maps.
+    /// Loads the shard map that the node last stored on its disk. Returns `None` if there is none.
     ///
     /// # Errors
     /// Fails on a disk error.
     pub(crate) fn stored_map(&self) -> Result<Option<ShardMap>, DiskError> {
-        if self.build < Level::MEMBERS {
-            return Ok(None);
-        }
         load_map(&mut self.disk.files(), self.record().cluster_id())
     }
 
@@ -78,9 +73,6 @@ impl World {
             format!("n{} has map {} of {} shards, {:?}", node + 1, map.version, map.shards.len(), map.members)
         });
         self.membership.observe_map(map);
-        if self.machines[node].build < Level::MEMBERS {
-            return;
-        }
         match self.machines[node].store_map(map) {
             Err(error) if error.kind != DiskErrorKind::Full => self.fail_stop(node, &error.to_string()),
             _ => {}

@@ -233,7 +233,7 @@ impl World {
             return;
         }
 
-        let is_up = self.machines[node].process.is_some() && self.machines[node].build >= Level::MEMBERS;
+        let is_up = self.machines[node].process.is_some();
         if !is_up && matches!(operation.command, ClusterCommand::Split { .. }) {
             return self.split_refused();
         }

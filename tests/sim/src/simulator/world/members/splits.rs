@@ -49,7 +49,7 @@ impl World {
     /// waiting for that. Schedules another check as long as an approval may still be needed.
     pub(super) fn accept_plan(&mut self) {
         let members = &self.membership.map.members;
-        let is_open = members.level < self.plan.members.newest() || members.awaits_acceptance;
+        let is_open = members.level < Level::NEWEST || members.awaits_acceptance;
         if self.quiet || !is_open {
             return;
         }

@@ -1,11 +1,6 @@
 //! Tests of membership changes in simulated clusters, with no other faults.
 
-use kv_core::{
-    configuration::Configuration,
-    level::Level,
-    message::PeerMessage,
-    types::{ReplicaId, ShardId},
-};
+use kv_core::{command::ClusterCommand, level::Level, message::PeerMessage};
 
 use crate::simulator::{
     plan::{Members, Options, Plan},
@@ -79,7 +74,7 @@ fn a_node_downgraded_too_late_is_rejected_by_its_data_directory() {
     world.run_until(10_000_000);
     assert_eq!(world.membership.map.members.level, Level::NEWEST);
     world.stop(0, false, "goes back");
-    world.machines[0].build = Level::MEMBERS;
+    world.machines[0].build = Level::SERVED_MIN;
     world.schedule_start(0, 0);
     world.run_until(20_000_000);
     assert_eq!((world.counts.builds_refused, world.machines[0].build), (1, Level::NEWEST));
@@ -92,31 +87,12 @@ fn a_message_that_an_older_build_cannot_read_is_detected() {
     let plan = plan(Members { older: 1, ..Members::default() });
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(5_000_000);
-    assert_eq!((world.failure.take(), world.membership.map.members.level), (None, Level::FIRST));
-    let shard = ShardId(1);
-    let replica = ReplicaId(9);
-    let configuration = Configuration::default();
-    let message = PeerMessage::CreateReplica { shard, replica, configuration };
+    assert_eq!((world.failure.take(), world.membership.map.members.level), (None, Level::SERVED_MIN));
+    let raise = ClusterCommand::RaiseLevel { level: Level::NEWEST, map: world.membership.map.clone() };
+    let message = PeerMessage::ClusterTell(Box::new(raise));
     world.check_readable(0, 1, &message);
     assert_eq!(world.failure, None, "node 2 has the newest build");
     world.check_readable(1, 0, &message);
-    assert!(world.failure.is_some());
-}
-
-#[test]
-fn a_file_chunk_that_an_older_build_cannot_read_is_detected() {
-    let mut world = World::new(plan(Members { older: 1, third: 1, ..Members::default() }), Trace::new(None));
-    let piece = |head: &'static str| PeerMessage::SnapshotChunk {
-        shard: ShardId(1),
-        stream: 1,
-        file: 0,
-        offset: 0,
-        bytes: head.into(),
-    };
-
-    world.check_readable(1, 0, &piece("kvckpt\x01b"));
-    assert_eq!(world.failure, None);
-    world.check_readable(1, 0, &piece("kvckpt\x02b"));
     assert!(world.failure.is_some());
 }
 

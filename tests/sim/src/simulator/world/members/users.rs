@@ -1,8 +1,8 @@
 //! Simulates an operator who enables authentication and then adds and revokes administrators. Revoked administrators
 //! keep trying to make changes.
 //!
-//! Once authentication is enabled, each client acts as a separate user, unless the run includes older builds. The
-//! sessions that a client opened earlier then belong to a different user.
+//! Once authentication is enabled, each client acts as a separate user. The sessions that a client opened earlier then
+//! belong to a different user.
 //!
 //! *Never produced*: requests denied at a network port, and a corrupt user file. The server's tests cover both.
 
@@ -12,7 +12,6 @@ use fastrand::Rng;
 use kv_core::{
     command::ClusterCommand,
     disk::{DiskError, DiskErrorKind},
-    level::Level,
     types::UserId,
     users::{
         AuditEvent, Credential, Rights, TokenHash, User, UserChange, UserStoreCommand, Users, load_users, store_users,
@@ -83,10 +82,9 @@ impl UserChanges {
 }
 
 impl Machine {
-    /// Loads the user table that the node last stored on its disk. Returns `None` if the run has no users or the node's
-    /// build doesn't support them.
+    /// Loads the user table that the node last stored on its disk. Returns `None` if the run has no users.
     pub(crate) fn stored_users(&self, plan: &Plan) -> Result<Option<Arc<Users>>, DiskError> {
-        let looks = plan.members.users > 0.0 && self.build >= Level::MEMBERS;
+        let looks = plan.members.users > 0.0;
         Ok(if looks { load_users(&mut self.disk.files())?.map(Arc::new) } else { None })
     }
 }
@@ -123,7 +121,7 @@ impl World {
 
     /// Returns the user identity with which a client currently opens and uses sessions.
     pub(crate) fn user_of(&self, client: usize) -> UserId {
-        let has_users = self.membership.users.is_on && self.plan.members.older == 0;
+        let has_users = self.membership.users.is_on;
         if has_users { UserId(client as u64 + 1) } else { UserId::NOBODY }
     }
 

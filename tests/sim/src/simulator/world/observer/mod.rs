@@ -20,7 +20,7 @@ use kv_core::{
     level::Level,
     shard_map::ShardMap,
     state::record::StateHeader,
-    types::{Digest, Key, LogIndex, META_SHARD, ReplicaId, ShardId, Term},
+    types::{Digest, Key, LogIndex, ReplicaId, ShardId, Term},
 };
 use kv_judge::{
     consistency::Violation,
@@ -75,8 +75,6 @@ pub struct Observer {
     /// The index of the replica whose full state was last compared with the reference model. Replicas are compared in
     /// round-robin order.
     last_compared: usize,
-    /// The cluster level that a disaster recovery set, or `Level::FIRST` if there was no recovery.
-    recovered_level: Level,
     /// All committed entries of each shard, or `None` if the scenario doesn't retain them.
     kept: Option<BTreeMap<ShardId, Vec<CommittedEntry>>>,
 }
@@ -123,7 +121,6 @@ impl Observer {
             logged: vec![(ReplicaId(0), ReplicaId(0)); machines * shards],
             shards,
             last_compared: 0,
-            recovered_level: Level::FIRST,
             kept: None,
         }
     }
@@ -248,12 +245,6 @@ impl Observer {
         self.checkers.model().level(shard)
     }
 
-    /// Returns the cluster's feature level, as set by the meta shard's committed entries or by a disaster recovery,
-    /// whichever is higher.
-    pub(crate) fn cluster_level(&self) -> Level {
-        self.level(META_SHARD).unwrap_or_default().max(self.recovered_level)
-    }
-
     /// Checks the properties that apply to the run as a whole.
     ///
     /// # Errors
@@ -299,7 +290,6 @@ impl Observer {
         // The map already reflects all configuration changes in the surviving logs, so they must not be applied again.
         let last = |shard| LogIndex(model.next(shard).0 - 1);
         self.groups = ConfigurationHistory::beginning_at(map, last);
-        self.recovered_level = map.members.level;
         self.changes.clear();
         self.moments = CutOrderChecker::default();
         self.replicas.fill(ObservedReplica::default());

@@ -123,11 +123,8 @@ impl World {
         self.queue.push(self.now + COMPARE_INTERVAL_MICROS, Event::CompareState);
     }
 
-    /// Reports the state digest of the next replica in round-robin order, checks one node's file formats, and schedules
-    /// the next comparison.
+    /// Reports the state digest of the next replica in round-robin order, and schedules the next comparison.
     pub(crate) fn compare_next_state(&mut self) {
-        self.check_file_formats((self.now / COMPARE_INTERVAL_MICROS) as usize % self.machines.len());
-
         let shards = self.shards();
         self.observer.last_compared = (self.observer.last_compared + 1) % (self.machines.len() * shards.len());
         let node = self.observer.last_compared / shards.len();

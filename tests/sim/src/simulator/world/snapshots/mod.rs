@@ -19,7 +19,6 @@ use fastrand::Rng;
 use kv_core::{
     error::{Error, ErrorKind},
     io::{Answer, Input, Operation, Request, SnapshotRequest},
-    level::Level,
     node::{Role, ShardStatus, SnapshotStatus},
     range::KeyRange,
     snapshot::{IDLE_MICROS_MAX, SnapshotAnswer, SnapshotTable},
@@ -184,8 +183,7 @@ impl World {
 
         let pause_micros_max = match result {
             Ok(answer) => self.handle_reader_answer(&mut reader, &asked, answer),
-            // Below level 5, a request to open a snapshot is legitimately rejected as invalid.
-            Err(error) if error.kind() == ErrorKind::Invalid && reader.reading.is_some() => {
+            Err(error) if error.kind() == ErrorKind::Invalid => {
                 Err(("who keeps to the rules is not told otherwise", error.to_string()))
             }
             Err(error) => {
@@ -262,7 +260,7 @@ impl World {
     /// Checks, after fault injection has ended, that a snapshot of all keys can be read to the end, and that no node
     /// retains any snapshot state afterwards.
     pub(super) fn end_snapshots(&mut self) {
-        if self.plan.snapshots.readers == 0 || self.plan.members.newest() < Level::SNAPSHOTS {
+        if self.plan.snapshots.readers == 0 {
             return;
         }
 

@@ -13,6 +13,7 @@ use kv_core::{
         MarkDigest, MarkReport, PeerMessage, Ping, Pong, REPORTED_MARKS_MAX, RaftMessage, RaftMessageKind, SlowReason,
         SnapshotMark,
     },
+    shard_map::CheckedMap,
     types::{Digest, Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term, Time, UserId},
 };
 
@@ -225,6 +226,15 @@ impl Cluster {
                     5 => map.nodes[0].zone = "z".repeat(4 * usize::from(script.byte())),
                     _ => {}
                 }
+                // A node trusts any valid map from a replica of the meta shard, but the checks assume the initial layout.
+                let known = self.driver.nodes[&node].map();
+                if (map.shards != known.shards
+                    || map.nodes.len() != known.nodes.len()
+                    || map.nodes[0].incarnation != known.nodes[0].incarnation)
+                    && CheckedMap::new(map.clone()).is_ok()
+                {
+                    map.version = MapVersion(u64::MAX);
+                }
                 PeerMessage::MapTell(map)
             }
             11 => {
@@ -354,7 +364,7 @@ fn ping_or_pong(now: Time, script: &mut Script) -> PeerMessage {
         sent,
         slow_reason,
         is_ineligible: flags & 2 == 0,
-        timer_bytes: (flags & 4 == 0).then_some(sent.0),
+        timer_bytes: if flags & 4 == 0 { sent.0 } else { u64::MAX },
         has_healthy_partners: flags & 8 == 0,
         takes_entries: flags & 16 == 0,
     })

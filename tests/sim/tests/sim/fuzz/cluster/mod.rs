@@ -58,7 +58,7 @@ use kv_core::{
     io::{Answer, Consistency, Input},
     log::record::{EntryKind, LogEntry},
     message::{ClaimedLeadership, Heartbeat, LeadershipRound, PeerMessage, RaftMessage, RaftMessageKind},
-    types::{Entry, Epoch, LogIndex, MapVersion, NodeId, ReplicaId, RequestId, Revision, ShardId, Term},
+    types::{Entry, LogIndex, MapVersion, NodeId, ReplicaId, RequestId, Revision, ShardId, Term},
 };
 use kv_judge::fuzz::Target;
 
@@ -345,7 +345,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     let other = PeerMessage::DescribeNode(cluster.driver.nodes[&node].map().nodes[0].clone());
     let mut map = cluster.driver.nodes[&node].map().clone();
     map.version = MapVersion(1_000_000);
-    map.shards[1].epoch = Epoch(9);
+    map.shards.pop();
     let round = LeadershipRound { run: 1, number: 1 };
     let claimed = ClaimedLeadership { shard, replica: to, term: Term(u64::MAX) };
     let ask = |leaderships| PeerMessage::LeadershipAsk { round, leaderships };

@@ -16,7 +16,7 @@ use kv_core::{
         RaftMessageKind,
     },
     node::Node,
-    shard_map::{ShardMap, ShardRow},
+    shard_map::{CheckedMap, ShardMap, ShardRow},
     types::{LogIndex, NodeId, ShardId, Term},
 };
 
@@ -164,13 +164,19 @@ fn is_lying_response(
 pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &PeerMessage) -> bool {
     let row = message.shard().and_then(|shard| shared_row(map, shard, [to, from]));
     match (message, row) {
-        (PeerMessage::MapTell(sent), _) => is_foreign(map, sent),
+        (PeerMessage::MapTell(sent), _) => is_impossible(sent),
         (PeerMessage::DescribeNode(own), _) => own.node != from || own.weight == 0,
-        (PeerMessage::MapAsk { .. } | PeerMessage::LeadershipAsk { .. } | PeerMessage::LeadershipAnswer { .. }, _) => {
+        (
+            PeerMessage::MapAsk { .. }
+            | PeerMessage::MapChanges(_)
+            | PeerMessage::LeadershipAsk { .. }
+            | PeerMessage::LeadershipAnswer { .. },
+            _,
+        ) => false,
+        // A node can't verify another node's measurements or health assessments.
+        (PeerMessage::Ping(_) | PeerMessage::Pong(_) | PeerMessage::DiskUsage(_) | PeerMessage::Unheard { .. }, _) => {
             false
         }
-        // A node can't verify another node's measurements or health assessments.
-        (PeerMessage::Ping(_) | PeerMessage::Pong(_), _) => false,
 
         (_, None) => true,
         (PeerMessage::ReadProbeAnswer { index, .. }, _) => index.is_some_and(|index| index.0 > INDEX_MAX),
@@ -193,11 +199,9 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
     }
 }
 
-/// Returns whether the shard map `sent` differs from the bootstrap map `known` in its shards or node identities, or has
-/// an impossibly high version.
-fn is_foreign(known: &ShardMap, sent: &ShardMap) -> bool {
-    let ids = |map: &ShardMap| map.nodes.iter().map(|node| (node.node, node.incarnation)).collect::<Vec<_>>();
-    sent.shards != known.shards || ids(sent) != ids(known) || sent.version.0 > INDEX_MAX
+/// Returns whether a shard map is invalid, or has an impossibly high version.
+fn is_impossible(sent: &ShardMap) -> bool {
+    sent.version.0 > INDEX_MAX || CheckedMap::new(sent.clone()).is_err()
 }
 
 fn is_invalid_manifest(manifest: &Manifest) -> bool {

@@ -11,7 +11,6 @@ use kv_core::{
     bootstrap::BootstrapRecord,
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     command::{Action, Command, Condition, Write, estimated_encoded_bytes},
-    configuration::Configuration,
     disk::StateStore,
     error::Error,
     io::{Answer, Consistency, Input, MessageRefusal, Notice, Operation, Output, Request},

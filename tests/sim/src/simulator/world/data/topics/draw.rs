@@ -77,10 +77,6 @@ pub(super) struct CallGenerator<'a> {
     pub(super) ledger: Option<&'a Ledger>,
     pub(super) groups: usize,
     pub(super) pattern: UsagePattern,
-    /// Whether the call may use topic timers, which need feature level 4.
-    pub(super) uses_timers: bool,
-    /// Whether the call may be a `Skip` command, which needs feature level 5.
-    pub(super) may_skip: bool,
     /// The sequence number of the request being generated. Most requests embed it, because the checkers need each
     /// request to be unique.
     pub(super) number: u64,
@@ -214,7 +210,7 @@ impl CallGenerator<'_> {
         transaction.requirements.push((key.clone(), Revision(0)));
         transaction.mutations.push(Mutation { key, put: Some((record, Lifetime::Forever)) });
 
-        if self.uses_timers && (self.pattern == UsagePattern::Ordered || self.rng.bool()) {
+        if self.pattern == UsagePattern::Ordered || self.rng.bool() {
             let is_ordered = self.pattern == UsagePattern::Ordered;
             let extra = Extra { topic_id: TOPIC_ID, tuning: self.tuning(), is_ordered, ..Extra::default() };
             let record = Value::new(extra.encode()).expect("it is short");
@@ -249,12 +245,12 @@ impl CallGenerator<'_> {
         let messages = (0..count).map(message).collect();
 
         // The last messages are often delayed, so that only their timers wake the consumers.
-        let is_delayed = self.uses_timers && self.rng.u32(..4) < if self.is_draining { 3 } else { 1 };
+        let is_delayed = self.rng.u32(..4) < if self.is_draining { 3 } else { 1 };
         let delay = is_delayed.then(|| self.time());
 
         // With the default deduplication window, a message id would outlive the quiet phase.
         let is_tuned = self.ledger.is_some_and(|ledger| ledger.dedup_window() != Tuning::default().dedup_window);
-        if self.uses_timers && is_tuned && self.rng.u32(..3) == 0 {
+        if is_tuned && self.rng.u32(..3) == 0 {
             let id = Some(format!("id{}", self.rng.u32(..4)).into());
             self.command(TopicAction::Publish(Publishing { messages, delay, id }))
         } else if is_delayed {
@@ -281,7 +277,7 @@ impl CallGenerator<'_> {
             // Simulate a consumer crash that abandons all deliveries but one.
             held.truncate(1);
         }
-        if self.uses_timers && !self.is_draining && self.rng.u32(..6) < if is_storming { 3 } else { 1 } {
+        if !self.is_draining && self.rng.u32(..6) < if is_storming { 3 } else { 1 } {
             return self.fail(group, std::mem::take(held));
         }
 
@@ -296,7 +292,7 @@ impl CallGenerator<'_> {
             let (verdict, keeps) = match self.rng.u32(..16) {
                 _ if self.is_draining => (Verdict::Done, false),
                 _ if is_storming => (Verdict::RetryAfter(self.time()), false),
-                2 if self.pattern == UsagePattern::LongDelays && self.uses_timers && self.rng.u32(..4) == 0 => {
+                2 if self.pattern == UsagePattern::LongDelays && self.rng.u32(..4) == 0 => {
                     (Verdict::RetryAfter(Ttl::clamped(LONG_PAUSE_MILLIS)), false)
                 }
                 0 | 1 => (Verdict::Extend(self.time()), true),
@@ -322,7 +318,7 @@ impl CallGenerator<'_> {
         let offset = self.rng.u64(..=self.ledger.map_or(0, Ledger::next));
         match self.rng.u32(..6) {
             0 => TopicAction::Tune(self.tuning()),
-            2 if self.may_skip && self.rng.bool() => TopicAction::Skip(group, offset),
+            2 if self.rng.bool() => TopicAction::Skip(group, offset),
             1..3 => TopicAction::Rewind(group, offset),
             3 => TopicAction::Purge(offset),
             _ => {
@@ -335,7 +331,7 @@ impl CallGenerator<'_> {
 
     pub(super) fn operate(&mut self) -> Transaction {
         let group = group(self.rng.usize(..self.groups));
-        if self.uses_timers && self.rng.u32(..3) == 0 {
+        if self.rng.u32(..3) == 0 {
             let action = self.maintenance_action(group);
             return self.command(action);
         }

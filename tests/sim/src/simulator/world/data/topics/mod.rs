@@ -114,24 +114,15 @@ impl World {
     }
 
     fn role_of(&mut self, user: usize) -> (&mut Role, CallGenerator<'_>) {
-        let has_timers = self.observer.level(META_SHARD) >= Some(Level::TOPIC_TIMERS);
-        let will_have_timers = self.plan.members.newest() >= Level::TOPIC_TIMERS;
         let TopicUsers { rng, users, is_draining, .. } = &mut self.data.topics;
         let User { partition, groups, pattern, role, .. } = &mut users[user];
 
-        // A few calls are enough to show that a cluster at level 3 rejects timers.
-        let is_early = will_have_timers
-            && !has_timers
-            && self.data.topic_checker.ledger(partition).is_some()
-            && rng.u32(..10) == 0;
         let draw = CallGenerator {
             rng,
             ledger: self.data.topic_checker.ledger(partition),
             partition,
             groups: *groups,
             pattern: *pattern,
-            uses_timers: has_timers || is_early,
-            may_skip: self.observer.level(META_SHARD) >= Some(Level::LISTED_RETRIES),
             number: self.data.last,
             plan: self.plan.data,
             may_grow: self.plan.slice_records_max >= STEP_RECORDS_MAX,
@@ -150,11 +141,6 @@ impl World {
             self.data.topics.users[user].is_idle = true;
             return;
         }
-        // A few calls are enough to show that a cluster with older builds rejects topic commands.
-        if !self.has_topics() && self.data.topics.rng.u32(..10) > 0 {
-            return self.schedule_topic_user(user, 500_000);
-        }
-
         self.take_effects();
         self.data.last += 1;
         let (role, mut draw) = self.role_of(user);
