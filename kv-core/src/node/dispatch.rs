@@ -212,7 +212,7 @@ impl Node {
             }
 
             PeerMessage::ClusterTell(fact) => meta::handle_report(from, *fact, replicas, environment.view(), outputs),
-            PeerMessage::SplitCopy { shard, index } => {
+            PeerMessage::PrepareProgress { shard, index } => {
                 let (splits, mut scope) = self.lend_to_splits(outputs);
                 splits.handle_copy_report(from, shard, index, &mut scope);
             }

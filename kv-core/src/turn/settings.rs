@@ -113,6 +113,7 @@ pub struct Settings {
     /// memory is shared with Raft log entries.
     pub watch_history_bytes: usize,
     /// The highest feature level that this build supports. Only simulations of older builds change the default.
+    #[doc(hidden)] // Only tests change it.
     pub level: Level,
 }
 

@@ -138,6 +138,11 @@ pub struct Config {
     /// memory budget, up to 10,000.
     pub http_connections_max: Option<usize>,
     /// Timeouts, intervals and limits for the node's core.
+    ///
+    /// Applications may set the fields that `kv-server serve` has options for: `tick_micros`, `heartbeat_ticks`,
+    /// `election_ticks`, `checkpoint_ticks`, `read_lease`, `disk_reserve_bytes`, `move_bytes_per_second`,
+    /// `split_bytes`, `shards_per_node` and `watch_history_bytes`. The other fields are internal, and can change in any
+    /// release.
     pub settings: Settings,
     /// Controls which nodes can communicate with each other, for simulating network partitions.
     pub links: Links,

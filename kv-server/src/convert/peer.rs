@@ -142,7 +142,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
 
         PeerMessage::DiskUsage(usage) => Body::DiskUsage(usage_to_wire(usage)),
-        PeerMessage::SplitCopy { index, .. } => Body::SplitCopy(index.0),
+        PeerMessage::PrepareProgress { index, .. } => Body::SplitCopy(index.0),
         PeerMessage::Unheard { nodes } => {
             Body::Unheard(v1::Unheard { nodes: nodes.into_iter().map(|node| node.0).collect() })
         }
@@ -282,7 +282,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         }
         Body::Pong(pong) => PeerMessage::Pong(Pong { sent: Time(pong.sent_micros), sync_micros: pong.sync_micros }),
         Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),
-        Body::SplitCopy(index) => PeerMessage::SplitCopy { shard, index: LogIndex(index) },
+        Body::SplitCopy(index) => PeerMessage::PrepareProgress { shard, index: LogIndex(index) },
         Body::Unheard(unheard) => PeerMessage::Unheard { nodes: unheard.nodes.into_iter().map(NodeId).collect() },
         Body::ClusterTell(bytes) => PeerMessage::ClusterTell(decode_exact(bytes, ClusterCommand::decode)?),
 

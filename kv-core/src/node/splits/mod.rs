@@ -168,7 +168,7 @@ impl Splits {
         }
 
         self.reports.record(split.child, node, index);
-        let message = PeerMessage::SplitCopy { shard: split.child, index };
+        let message = PeerMessage::PrepareProgress { shard: split.child, index };
         let others = split.replicas.iter().map(|place| place.node).filter(|to| *to != node);
         scope.outputs.extend(others.map(|to| Output::Send { to, message: message.clone() }));
     }

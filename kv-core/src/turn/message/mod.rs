@@ -183,8 +183,9 @@ pub enum PeerMessage {
     /// Reports a change for the meta shard's leader to record: either [`ClusterCommand::ReportReplicas`] or
     /// [`ClusterCommand::ReplicasDeleted`].
     ClusterTell(Box<ClusterCommand>),
-    /// Reports how recent the sender's advance copy of a planned split's child shard is. Requires feature level 6.
-    SplitCopy {
+    /// Reports how recent the sender's advance copy of a planned split's child shard is. The checkpoint job `Prepare`
+    /// makes that copy. On the wire, this message is called `split_copy`.
+    PrepareProgress {
         /// The child shard.
         shard: ShardId,
         /// The log index of the parent shard's checkpoint that the copy has reached.
@@ -361,7 +362,7 @@ impl PeerMessage {
             | Self::SnapshotEnd { shard, .. }
             | Self::Step { shard, .. }
             | Self::Time { shard, .. }
-            | Self::SplitCopy { shard, .. }
+            | Self::PrepareProgress { shard, .. }
             | Self::Marks { shard, .. } => Some(*shard),
 
             Self::LeadershipAsk { .. }

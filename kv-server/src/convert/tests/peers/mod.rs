@@ -71,7 +71,7 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::Ping(_) => 25,
         PeerMessage::Pong(_) => 26,
         PeerMessage::Cut(_) => 27,
-        PeerMessage::SplitCopy { .. } => 28,
+        PeerMessage::PrepareProgress { .. } => 28,
     }
 }
 
@@ -210,7 +210,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         }
         26 => PeerMessage::Pong(Pong { sent: Time(number_of(random)), sync_micros: number_of(random) }),
         27 => PeerMessage::Cut(Box::new(cuts::message(random))),
-        28 => PeerMessage::SplitCopy { shard, index: LogIndex(number_of(random)) },
+        28 => PeerMessage::PrepareProgress { shard, index: LogIndex(number_of(random)) },
         19 => PeerMessage::UsersVersion(number_of(random)),
         20 => {
             let user = User::new(UserId(random.u64(1..)), "admin", Rights::all(), TokenHash([random.u8(..); 32]));

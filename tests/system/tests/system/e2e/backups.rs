@@ -17,7 +17,7 @@ use tokio::{
     sync::watch,
 };
 
-use super::support::{address, client, cluster, until};
+use super::support::{address, client, cluster, until_some};
 
 async fn store() -> (tempfile::TempDir, Store) {
     let directory = tempfile::tempdir().unwrap();
@@ -77,7 +77,7 @@ async fn a_lost_cluster_is_restored_on_five_nodes_and_its_clients_are_notified()
     let twin = Token { term: lost_token.term, ..token };
     assert_eq!(new.wait_durable(twin).await.unwrap(), Fate::Unknown);
     let cause = format!("belongs to cluster {}, not {}", new.cluster_id().await.unwrap(), drill.backup.cluster);
-    until("the old client names the cause", || async {
+    until_some("the old client names the cause", || async {
         let error = old.put("key", "stray").deadline(Duration::from_secs(1)).await.unwrap_err();
         error.to_string().contains(&cause).then_some(())
     })
@@ -128,7 +128,7 @@ async fn a_cluster_that_takes_a_foreign_prefix_confirms_no_write_of_the_lost_one
     let token = old.put("key", "lost").durability(Durability::Async).await.unwrap().token.unwrap();
     while new.put("other", "").await.unwrap().token.unwrap().index <= token.index {}
     let verified = store.verify(&backup).await.unwrap();
-    until("the prefix is restored", || async { verified.restore_prefix(&new, b"").await.ok() }).await;
+    until_some("the prefix is restored", || async { verified.restore_prefix(&new, b"").await.ok() }).await;
     assert_eq!(new.wait_durable(token).await.unwrap(), Fate::Unknown);
 }
 

@@ -10,7 +10,7 @@ use tonic::Code;
 
 use crate::e2e::{
     raw::{self, Stream, detail},
-    support::{address, client, cluster, until, wait_until_healthy},
+    support::{address, client, cluster, until_some, wait_until_healthy},
 };
 
 /// Starts a three-node cluster with a canary key, `witness`, that must be unchanged at the end of the test.
@@ -171,7 +171,7 @@ async fn a_full_disk_refuses_writes_and_serves_reads() {
     let cluster = TestCluster::start_with(3, None, full).await.unwrap();
     let client = client(&cluster).await;
     // Nodes check their free space once per second, so the first writes may still succeed.
-    let error = until("a write is refused", || async {
+    let error = until_some("a write is refused", || async {
         client.put("hello", "world").deadline(Duration::from_secs(2)).await.err()
     })
     .await;

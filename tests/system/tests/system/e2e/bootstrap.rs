@@ -5,14 +5,14 @@ use kv_server::{Config, Server, testing::TestCluster};
 
 use crate::e2e::{
     raw,
-    support::{TIMEOUT, address, assert_keys, client, cluster, put_keys, until},
+    support::{TIMEOUT, address, assert_keys, client, cluster, put_keys, until_some},
 };
 
 #[tokio::test]
 async fn three_nodes_bootstrap_one_cluster_with_a_leader_for_every_shard() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
-    let status = until("the cluster is whole", || async {
+    let status = until_some("the cluster is whole", || async {
         let status = client.status().await.unwrap();
         status.is_whole().then_some(status)
     })
@@ -61,7 +61,7 @@ async fn a_member_that_waits_for_the_others_says_so() {
     let mut config = Config::new(kv_core::types::NodeId(1), members.collect(), directory.path());
     config.peer_listen = Some("127.0.0.1:0".to_owned());
     let server = Server::start(config).unwrap();
-    until("it says whom it waits for", || async {
+    until_some("it says whom it waits for", || async {
         server.unready().filter(|reason| reason.contains("waiting for") && reason.contains('2'))
     })
     .await;

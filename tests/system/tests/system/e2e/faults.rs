@@ -7,7 +7,7 @@ use std::time::Duration;
 use kv_client::{Client, ErrorKind, NodeId, Outcome, ShardStatus};
 
 use crate::e2e::support::{
-    address, assert_keys, client, client_of, cluster, keys, put_keys, until, wait_until_healthy,
+    address, assert_keys, client, client_of, cluster, keys, put_keys, until_some, wait_until_healthy,
 };
 
 /// Asserts that every one of `keys` has the given value.
@@ -27,7 +27,7 @@ async fn until_reported(client: &Client, node: NodeId, is_active: bool) {
             None => shard.leader == Some(node),
         }
     };
-    until("all leaders report the node's state", || async {
+    until_some("all leaders report the node's state", || async {
         client.status().await.unwrap().shards.iter().all(is_reported).then_some(())
     })
     .await;
@@ -108,7 +108,7 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
 
     // The previously isolated node catches up.
     until_reported(&client, NodeId(1), true).await;
-    until("no replica lags", || async {
+    until_some("no replica lags", || async {
         let status = client.status().await.unwrap();
         let lags = |replica: &kv_client::ReplicaStatus| replica.report.as_ref().is_none_or(|report| report.lag > 0);
         (!status.shards.iter().flat_map(|shard| &shard.replicas).any(lags)).then_some(())

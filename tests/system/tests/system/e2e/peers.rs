@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::e2e::{
     raw,
-    support::{TIMEOUT, address, client, cluster, keys, until, wait_until_healthy},
+    support::{TIMEOUT, address, client, cluster, keys, until_some, wait_until_healthy},
 };
 
 /// Builds the handshake message that node 2 would send to node 1.
@@ -126,7 +126,7 @@ async fn assert_bogus_messages_harmless(by: Transport) {
     for key in keys(20) {
         client.put(&key, "unharmed").await.unwrap();
     }
-    let map = until("the map has every node's address, the newest level, and even leaders", || async {
+    let map = until_some("the map has every node's address, the newest level, and even leaders", || async {
         let map = raw::topology(&address(&cluster, 1)).await.map.unwrap();
         let is_raised = map.level == kv_core::level::Level::NEWEST.0;
         let has_addresses = map.nodes.iter().all(|node| !node.client_address.is_empty());
@@ -194,7 +194,7 @@ async fn assert_bogus_messages_harmless(by: Transport) {
         ("it is about a shard that does not stand here", map.shards.len()),
         ("it is no batch, and those are all that follows a greeting", 1),
     ] {
-        until(reason, || async {
+        until_some(reason, || async {
             let count = raw::counter_value(http, "kv_peer_messages_refused_total", reason).await;
             (count >= times as u64).then_some(())
         })

@@ -15,7 +15,7 @@ use tonic::{Code, Request, Status};
 
 use crate::e2e::{
     raw::{self, Stream},
-    support::{TIMEOUT, address, cluster, keys, until},
+    support::{TIMEOUT, address, cluster, keys, until_some},
 };
 
 fn pushback(status: &Status) -> Option<i32> {
@@ -39,7 +39,7 @@ async fn follower_and_leader(cluster: &kv_server::testing::TestCluster, key: &st
     });
     let client = cluster.client().await.unwrap();
     let shard = row.unwrap().shard;
-    until("the shard has a leader", || async {
+    until_some("the shard has a leader", || async {
         let status = client.status().await.unwrap();
         let leader = status.shards.iter().find(|status| status.shard.0 == shard)?.leader?.0;
         let follower = cluster.nodes().find(|node| *node != leader && cluster.server(*node).is_some())?;

@@ -32,7 +32,7 @@ async fn a_missing_or_corrupt_key_index_is_rebuilt() {
     let mut cluster = TestCluster::start_with(3, None, often).await.unwrap();
     let client = client(&cluster).await;
     put_keys(&client, 60).await;
-    crate::e2e::support::until("there is a checkpoint", || async {
+    crate::e2e::support::until_some("there is a checkpoint", || async {
         let mut entries = fs::read_dir(cluster.data(2).join("checkpoints")).ok()?;
         entries.any(|entry| entry.is_ok_and(|entry| entry.path().is_dir())).then_some(())
     })

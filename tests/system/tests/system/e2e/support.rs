@@ -34,7 +34,7 @@ pub(crate) fn address(cluster: &TestCluster, node: u64) -> String {
 
 /// Polls `check` until it returns `Some`, and returns the value. Panics on timeout, using `what` to describe the
 /// condition.
-pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
+pub(crate) async fn until_some<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
     let found = harness::until(TIMEOUT, async || check().await.ok_or(())).await;
     found.unwrap_or_else(|()| panic!("it never came to be that {what}"))
 }
