@@ -297,16 +297,6 @@ function startEditor(ask) {
   }
 
   /**
-   * Returns whether a save must ask the cluster to keep an existing key's TTL. The listing can't tell, because a TTL
-   * can be set without changing the revision. If the cluster can't keep TTLs, only keys without one can be saved.
-   * @param {URLSearchParams} key
-   */
-  async function mustKeepTtl(key) {
-    if ("keepsTtl" in dialog.dataset) return true;
-    return (await ask(`v1/keys?${key}&with_ttl`)).headers.get("kv-ttl-ms") !== "none";
-  }
-
-  /**
    * Sends a write. Returns nothing if it succeeded. After a conflict, `current` is the key's new state, which has
    * revision 0 if the key is absent.
    * @param {"PUT" | "DELETE"} method
@@ -318,7 +308,8 @@ function startEditor(ask) {
     const body = method === "PUT" ? form.value.value : undefined;
     const done = method === "PUT" ? "saved" : "deleted";
     try {
-      if (method === "PUT" && entry.revision !== "0" && (await mustKeepTtl(query))) query.set("keep_ttl", "true");
+      // The listing can't tell whether the key has a TTL, because one can be set without changing the revision.
+      if (method === "PUT" && entry.revision !== "0") query.set("keep_ttl", "true");
       await ask(`v1/keys?${query}`, { method, headers: { "if-match": `"${entry.revision}"` }, body });
     } catch (error) {
       if (REJECTIONS.includes(statusOf(error))) return { failure: `Not ${done}. ${reason(error)} Nothing was changed.` };

@@ -128,16 +128,12 @@ def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) ->
         expect(page.locator("#entries td:last-child")).to_have_text(["4.9 h", "never"])
 
 
-@pytest.mark.parametrize("keeps_ttl", [True, False])
-def test_an_edit_keeps_a_deadline_that_was_set_after_the_listing(page: Page, keeps_ttl: bool) -> None:
+def test_an_edit_keeps_a_deadline_that_was_set_after_the_listing(page: Page) -> None:
     with Cluster("a", "--ui --http-data --ui-write") as cluster:
         for key in ("late", "permanent"):
             cluster.kv("put", key, "first")
         page.goto(cluster.url(1) + "/#keys")
         expect(page.locator("#entries td:last-child")).to_have_text(["never", "never"])
-        if not keeps_ttl:
-            # This is the page of a cluster below level 3.
-            page.locator("dialog").evaluate("dialog => dialog.removeAttribute('data-keeps-ttl')")
         cluster.kv("ttl", "late", "--set", "5h")
         for key in ("late", "permanent"):
             page.get_by_role("button", name=key).click()

@@ -214,8 +214,7 @@ impl Error {
     /// Returns the key that caused the error, if any:
     ///
     /// * For a transaction's [`ErrorKind::Conflict`], the key of the first requirement that was not met.
-    /// * For an increment that violates a bound, overflows or finds no number, the counter's key. Below cluster feature
-    ///   level 6, a transaction doesn't report it.
+    /// * For an increment that violates a bound, overflows or finds no number, the counter's key.
     /// * For a put that would [keep the time to live](crate::Put::keep_ttl) of an absent key, that key.
     /// * For a lock conflict, the lock's name.
     /// * For an [`ErrorKind::Invalid`] caused by a value that can't be decoded, the value's key if it is known.

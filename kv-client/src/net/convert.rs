@@ -181,7 +181,7 @@ fn items_in(request: &v1::ExecuteRequest) -> usize {
 pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> Result<Answer, CoreError> {
     use v1::result::Result as Wire;
     let answer = match (result.ok_or_else(mismatch)?, asked) {
-        (Wire::Error(detail), _) => return Err(explain_missing_bounds(error_from_wire(detail))),
+        (Wire::Error(detail), _) => return Err(explain_unknown_field(error_from_wire(detail))),
         (Wire::Get(response), Operation::Get { read: KeyRead::Entry, .. }) => Some(Answer::Read(Read {
             entry: response.entry.map(entry),
             revision: Revision(response.revision),
@@ -230,9 +230,9 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
     answer.ok_or_else(mismatch)
 }
 
-/// Recognizes the response of a node that predates bounds. A bounded increment has its key in a new field, so that such
-/// a node rejects the request instead of ignoring the bounds. The client itself never sends an empty key.
-fn explain_missing_bounds(error: CoreError) -> CoreError {
+/// Recognizes the response of a node of 0.1.8 to an increment with a TTL. Such an increment has its key in a new field, so
+/// that the node rejects it instead of ignoring the TTL. The client itself never sends an empty key.
+fn explain_unknown_field(error: CoreError) -> CoreError {
     if error.kind() == CoreKind::Invalid && error.message().starts_with("the key is empty") {
         return CoreError::invalid(UNKNOWN_OPERATION).with_outcome(error.outcome());
     }

@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn the_level_rises_once_all_nodes_run_this_version() {
-        assert!(layout(Level::SHARED_LOCKS, Some(status())).is_level_rising());
+        assert!(layout(Level::SERVED_MIN, Some(status())).is_level_rising());
         assert!(!layout(Level::NEWEST, Some(status())).is_level_rising());
 
         for (obstacle, first) in [
@@ -100,7 +100,7 @@ mod tests {
             ("an older build", Some(v1::StatusResponse { version: "0.1.7".to_owned(), ..status() })),
             ("a silent node", None),
         ] {
-            assert!(!layout(Level::SHARED_LOCKS, first).is_level_rising(), "{obstacle}");
+            assert!(!layout(Level::SERVED_MIN, first).is_level_rising(), "{obstacle}");
         }
     }
 

@@ -107,8 +107,7 @@ fn shards_with_a_quorum_serve_while_another_has_none() {
 #[test]
 #[ignore = "slow"]
 fn backups_under_faults_are_complete_and_tear_no_transaction() {
-    // With the large seed, the forger sends a level 5 command to a level 4 cluster.
-    let judged = (1..=6).chain([1_799_027_395]).map(|seed| {
+    let judged = (1..=7).map(|seed| {
         let mut plan = Plan::draw(seed, Options::default());
         plan.focus_on_backups();
         let (report, _) = simulator::run(plan, Trace::new(None));

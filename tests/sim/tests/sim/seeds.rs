@@ -14,6 +14,7 @@ use std::{
     rc::Rc,
 };
 
+use kv_core::points::{self, Point};
 use kv_sim::{
     simulator::{
         plan::{Options, Plan},
@@ -74,6 +75,7 @@ fn clusters_that_lost_a_quorum_recover() {
         })
     });
     let stats = stats.reduce(RecoveryStats::and).unwrap();
+    assert!(points::take().of(Point::LeftoversDiscarded) > 0);
     assert!(stats.intact > 0, "{stats:?}");
     assert!(stats.truncated > 0, "{stats:?}");
     assert!(stats.recreated > 0, "{stats:?}");

@@ -49,7 +49,7 @@ use crate::{
 /// The keys can be in any shards. If they share a hash tag, as `{user7}.name` and `{user7}.mail` do, they are in one
 /// shard, and the transaction needs one fsync, like a put. A transaction across shards needs two sequential fsyncs, and
 /// locks all keys outside its *primary shard*. Transactions that only read a key, require its revision or use it as a
-/// fence share its lock, and so run concurrently. Below cluster feature level 6, they abort each other instead.
+/// fence share its lock, and so run concurrently.
 ///
 /// The primary shard is the one that decides whether the transaction commits. If the transaction uses a topic
 /// partition, that partition's shard is the primary. Otherwise it is the shard of the first increment, write,

@@ -32,7 +32,7 @@ use axum::{
     routing::get,
 };
 use futures_util::{StreamExt, stream};
-use kv_core::{level::Level, users::Need};
+use kv_core::users::Need;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -79,8 +79,6 @@ const FILES: [(&str, &str); PAGE_FILES.len() - 1] = [
 struct Frame<'a> {
     sites: &'a Sites,
     needs_token: bool,
-    /// Whether the cluster's feature level supports writes that keep a key's TTL.
-    keeps_ttl: bool,
 }
 
 /// The web UI served by this node.
@@ -164,7 +162,6 @@ impl Page {
 
 async fn frame(State(page): State<Arc<Page>>, request: Request) -> impl IntoResponse {
     let needs_token = !Caller::of(request.extensions()).is_permitted(&page.shared.security, Need::Any);
-    let keeps_ttl = page.shared.view.map().is_some_and(|map| map.map().members.level >= Level::KEPT_DEADLINES);
-    let html = Frame { sites: &page.sites, needs_token, keeps_ttl }.to_string();
+    let html = Frame { sites: &page.sites, needs_token }.to_string();
     (SECURITY_HEADERS, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], html)
 }

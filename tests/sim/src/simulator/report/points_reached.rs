@@ -53,6 +53,8 @@ pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     (Point::ExpiryContinued, CoveringTest::Test("kv-core/src/node/tests/expiry.rs")),
     // A major compaction needs at least 4 MiB of data, which is more than a random run has.
     (Point::CompactionForAFullDisk, CoveringTest::Test("tests/sim/tests/sim/checkpoint/compaction_headroom.rs")),
+    // Only a recovery leaves a shard with records outside its arc.
+    (Point::LeftoversDiscarded, CoveringTest::Test("tests/sim/tests/sim/seeds.rs")),
     // A replica reorders the chunks before it passes them to the checkpoint thread.
     (Point::PieceElsewhere, CoveringTest::Test("tests/sim/tests/sim/checkpoint/install.rs")),
     (Point::ProposedTooMuch, CoveringTest::Script("refusal_too_much_undecided")),

@@ -37,8 +37,7 @@
 //!
 //! # What is not modelled
 //!
-//! Raft, time, size limits, scans, watches, the order of revisions, and liveness under contention. Below level 6 readers
-//! conflict too, which only adds aborts, and the model may abort any transaction at any time.
+//! Raft, time, size limits, scans, watches, the order of revisions, and liveness under contention.
 //!
 //! # Running it
 //!

@@ -54,12 +54,11 @@ pub(crate) struct Change<'a> {
     refused: Option<String>,
 }
 
-/// Returns the cluster layout if membership changes and splits are currently possible: the cluster's feature level
-/// supports them, no node is permanently down, and the run isn't stopping.
+/// Returns the cluster layout if membership changes and splits are currently possible: no node is permanently down,
+/// and the run isn't stopping.
 pub(crate) async fn layout_if_changeable(world: &World) -> Option<Layout> {
     let layout = world.layout().await.ok()?;
-    let has_level = layout.level >= kv_core::level::Level::MEMBERS.0;
-    (has_level && world.permanently_down.borrow().is_empty() && !world.is_stopping.get()).then_some(layout)
+    (world.permanently_down.borrow().is_empty() && !world.is_stopping.get()).then_some(layout)
 }
 
 /// Records the outcome of a membership change or shard split, and returns whether it succeeded.

@@ -80,7 +80,7 @@ pub struct WorkloadSelection {
     /// One function per node that opens a gRPC channel to that node. The `publishes` workload uses these, and doesn't
     /// run if the list is empty.
     pub publish_dialers: Vec<Dialer>,
-    /// Whether to run the snapshot workloads, which require cluster level 5.
+    /// Whether to run the snapshot workloads.
     pub snapshots: bool,
     /// Whether the snapshot workloads also take backups. If they do, any other backup of the cluster that runs at the
     /// same time fails.

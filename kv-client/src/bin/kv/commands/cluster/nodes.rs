@@ -35,8 +35,7 @@ pub(crate) enum NodeCommand {
         /// Show the automatic changes that the cluster plans: node replacements and shard splits
         #[arg(long)]
         plan: bool,
-        /// Approve the planned node replacements and shard splits; required once for a cluster that was upgraded from
-        /// 0.1.0
+        /// Approve the planned node replacements and shard splits, if the cluster is waiting for approval
         #[arg(long, requires = "plan")]
         accept: bool,
         /// Show one row per node, instead of one combined row for all nodes of a server process

@@ -90,7 +90,7 @@ pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
 }
 
 fn upgrade_note(layout: &Layout) -> Option<String> {
-    if layout.level < Level::SHARED_LOCKS.0 {
+    if layout.level < Level::SERVED_MIN.0 {
         let advice = if layout.is_level_held { "run `kv upgrade finish`" } else { "start all nodes on this version" };
         return Some(format!("this version serves no clients at level {}; {advice}", layout.level));
     }

@@ -130,16 +130,12 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
 
 /// Describes the server processes in which some nodes have not joined the cluster yet, or returns `None` if there are
 /// none.
-///
-/// Also returns `None` if joining is impossible for now. That is the case while the cluster's feature level is too low,
-/// and `kv upgrade hold` or a node on an older release keeps it from rising.
 fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let layout = &detail.layout;
-    let level_rises = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());
-    let can_join = layout.level >= Level::HOSTS.0 || level_rises;
-    let hosts = detail.nodes.iter().filter(|(id, node)| {
-        can_join && layout.host_of(**id) == **id && node.host_members > Some(layout.members_of(**id).len())
-    });
+    let hosts = detail
+        .nodes
+        .iter()
+        .filter(|(id, node)| layout.host_of(**id) == **id && node.host_members > Some(layout.members_of(**id).len()));
     nodes_with_verb(hosts.map(|(id, _)| *id), "runs", "run")
         .map(|hosts| format!("{hosts} members that have not joined yet"))
 }
@@ -170,12 +166,7 @@ fn unsettled(layout: &Layout) -> Option<String> {
         return Some(format!("the cluster is about to rise to level {}", Level::NEWEST));
     }
     if layout.is_placing_leaders() {
-        let needed = Level::LEADER_PLACEMENT;
-        return Some(if layout.level < needed.0 {
-            format!("the cluster is about to rise to level {needed}, and then places its preferred leaders")
-        } else {
-            "the preferred leaders are being placed".to_owned()
-        });
+        return Some("the preferred leaders are being placed".to_owned());
     }
 
     // A node that is slow or has a full disk transfers its leaderships away, so don't wait for it to lead.

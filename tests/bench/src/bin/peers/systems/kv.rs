@@ -105,15 +105,13 @@ pub(super) async fn start_shaped(
 pub(super) async fn place_leaders(system: &System) -> Result<Layout, String> {
     let admin = client(system).await?.admin();
     if system.kind == Kind::KvGathered {
-        // A new cluster rejects this setting until it has raised its feature level.
         until(SETTLE_WAIT, async || admin.set("leaders", "gathered").await).await.map_err(|error| error.to_string())?;
     }
 
     let is_planned = async || {
         let layout = admin.layout().await.map_err(|error| error.to_string())?;
         let is_at_rest = layout.outlook.as_ref().is_some_and(|outlook| !outlook.is_reordering);
-        // A new cluster is briefly at level 1, where the planner does not move leaders.
-        let is_current = layout.level > 1 && layout.gathers_leaders() == (system.kind == Kind::KvGathered);
+        let is_current = layout.gathers_leaders() == (system.kind == Kind::KvGathered);
         if is_at_rest && is_current { Ok(layout) } else { Err("the planner still places leaders".to_owned()) }
     };
     let planned = until(SETTLE_WAIT, is_planned).await?;

@@ -10,10 +10,10 @@ use kv_core::{
 use super::{DataClients, KEYS, key};
 
 impl DataClients {
-    /// Chooses the bounds for adding `by` to the counter at `key`. Half of the increments get none, as do all of them
-    /// in a run that never supports bounds. Some get a bound in the opposite direction, which must have no effect.
+    /// Chooses the bounds for adding `by` to the counter at `key`. Half of the increments get none.
+    /// Some get a bound in the opposite direction, which must have no effect.
     pub(super) fn draw_bounds(&mut self, key: &Key, by: i64) -> Bounds {
-        let Some(rng) = &mut self.bounds_rng else { return Bounds::NONE };
+        let rng = &mut self.bounds_rng;
         let current = self.versions.of(key).last().and_then(|version| counter::parse(version.change.value.as_bytes()));
         let bound = Some(current.unwrap_or(0).saturating_add(by).saturating_add(rng.i64(-1..=1)));
         let (at_least, at_most) = match rng.u32(..8) {
@@ -27,15 +27,15 @@ impl DataClients {
         Bounds::new(at_least, at_most).expect("the bounds are equal if there are two")
     }
 
-    /// Returns `ttl` for half of the increments in transactions, if the run ever supports that.
+    /// Returns `ttl` for half of the increments in transactions.
     pub(super) fn draw_counter_ttl(&mut self, ttl: Ttl) -> Option<Ttl> {
-        self.counter_ttl_rng.as_mut()?.bool().then_some(ttl)
+        self.counter_ttl_rng.bool().then_some(ttl)
     }
 
     /// Sometimes returns a sale: a transaction that changes one or two counters within bounds, and puts an order. With
     /// a probability of `spread_percent`, its keys have different hash tags.
     pub(super) fn draw_sale(&mut self, spread_percent: u32, ttl: Ttl) -> Option<Transaction> {
-        let rng = self.bounds_rng.as_mut()?;
+        let rng = &mut self.bounds_rng;
         if rng.u32(..6) > 0 {
             return None;
         }

@@ -5,8 +5,7 @@ use kv_core::{
     command::{Lifetime, Mutation, Transacted, Transaction},
     error::{Error, ErrorKind},
     io::{Answer, Operation},
-    level::Level,
-    types::{META_SHARD, Ttl},
+    types::Ttl,
 };
 
 use super::{DataClients, KEYS, key};
@@ -121,8 +120,7 @@ impl World {
         self.wait_for(limit, nothing_left_over::NAME, left);
 
         let commits = self.data.commits;
-        let can_commit = self.observer.level(META_SHARD) >= Some(Level::MEMBERS);
-        while can_commit && !self.data.is_after_loss && self.data.commits == commits && self.failure.is_none() {
+        while !self.data.is_after_loss && self.data.commits == commits && self.failure.is_none() {
             if self.now >= limit {
                 return self.fail(atomic::NAME, "in quiet, no transaction over shards commits".to_owned());
             }

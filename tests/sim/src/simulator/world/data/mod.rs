@@ -111,10 +111,10 @@ pub(crate) struct DataClients {
     /// Whether the cluster lost committed entries in a recovery. If so, the scan, watch, transaction and topic checks
     /// are disabled, and replicas are only compared with the reference model.
     is_after_loss: bool,
-    /// The random stream for the bounds of increments, or `None` if the run never supports bounds.
-    bounds_rng: Option<Rng>,
-    /// The random stream that gives TTLs to the increments in transactions, or `None` if the run never supports them.
-    counter_ttl_rng: Option<Rng>,
+    /// The random stream for the bounds of increments.
+    bounds_rng: Rng,
+    /// The random stream that gives TTLs to the increments in transactions.
+    counter_ttl_rng: Rng,
 }
 
 impl DataClients {
@@ -138,8 +138,8 @@ impl DataClients {
             lateness: LatenessChecker::default(),
             tables: Vec::new(),
             is_after_loss: false,
-            bounds_rng: (true).then(|| plan.stream("bounds")),
-            counter_ttl_rng: (true).then(|| plan.stream("counter TTLs")),
+            bounds_rng: plan.stream("bounds"),
+            counter_ttl_rng: plan.stream("counter TTLs"),
         }
     }
 

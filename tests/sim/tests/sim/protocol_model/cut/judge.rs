@@ -2,7 +2,7 @@
 
 use super::{
     Model,
-    scenario::{Key, Mode},
+    scenario::Key,
     state::{OPERATIONS, Operation, Read, State, writers},
 };
 
@@ -31,14 +31,7 @@ impl Model {
         if let Some(seen) = self.writes_in_the_cut(state) {
             self.judge_contents(state)?;
 
-            // With an older node in the cluster, a backup isn't a single point in time. It only has to include
-            // everything that was acknowledged before it began.
-            if self.scenario.modes.contains(&Mode::OlderBackup) {
-                let missed = self.scenario.keys().filter(|&key| !self.cut_has(state, key));
-                predecessors.add_reader(Operation::FirstCaller, missed, seen);
-            } else {
-                predecessors.add_reader(Operation::FirstCaller, self.scenario.keys(), seen);
-            }
+            predecessors.add_reader(Operation::FirstCaller, self.scenario.keys(), seen);
             if state.is_answered(Operation::SecondCaller) {
                 predecessors.add_reader(Operation::SecondCaller, self.scenario.keys(), seen);
             }

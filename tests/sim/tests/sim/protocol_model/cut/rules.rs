@@ -21,7 +21,6 @@ impl Model {
         let mode = self.scenario.modes[shard];
         let is_on_the_map = shard < self.scenario.child() || (self.exists(state, shard) && !state.is_hold_answered);
         require(is_on_the_map && state.shards[shard].addressee().stage == Stage::Free)?;
-        require(!self.waits_for_no_cut(shard))?;
 
         state.call(Operation::FirstCaller);
         state.shards[shard].ticket += 1;
@@ -32,17 +31,11 @@ impl Model {
         }
         leader.is_holding = true;
         leader.cut_index = leader.log.last_index();
-        leader.stage = if mode.is_direct() { Stage::AwaitsMark } else { Stage::Held };
-        if !mode.is_direct() && !self.has(Fault::ReadsIgnoreTheCutIndex) {
+        leader.stage = Stage::Held;
+        if !self.has(Fault::ReadsIgnoreTheCutIndex) {
             leader.read_index = leader.cut_index;
         }
         Some(())
-    }
-
-    /// Returns whether the shard's leader is at feature level 5 while the meta shard's leader is at an older level. In
-    /// that case, the shard's leader responds immediately when a backup client asks it to pause writes.
-    fn waits_for_no_cut(&self, shard: usize) -> bool {
-        self.scenario.modes[0].is_direct() && !self.scenario.modes[shard].is_direct()
     }
 
     pub(super) fn lapse(state: &mut State, shard: usize) -> Option<()> {
@@ -75,10 +68,10 @@ impl Model {
     /// response from every shard in the shard map. A shard that was just split off may not be in the map yet.
     pub(super) fn collect_holds(&self, state: &mut State) -> Option<()> {
         require(!state.is_hold_answered || self.has(Fault::ReleaseLeavesTwice))?;
-        for shard in 0..state.shards.len() {
-            let is_on_the_map = shard < self.scenario.child() || state.shards[shard].ticket > 0;
-            require(!is_on_the_map || self.has_answered_hold(state, shard) || self.has(Fault::ReleaseLeavesEarly))?;
-        }
+        require(
+            state.shards[..self.scenario.child()].iter().all(|shard| shard.ticket > 0)
+                || self.has(Fault::ReleaseLeavesEarly),
+        )?;
 
         state.is_hold_answered = true;
         for shard in &mut state.shards {
@@ -87,61 +80,29 @@ impl Model {
         Some(())
     }
 
-    fn has_answered_hold(&self, state: &mut State, shard: usize) -> bool {
-        if !self.scenario.modes[shard].is_direct() {
-            return state.shards[shard].ticket > 0 || self.waits_for_no_cut(shard);
-        }
-
-        // A leader in a direct backup mode rejects `Hold` from a meta shard leader that is at level 5.
-        let leader = state.shards[shard].addressee();
-        let is_applied = leader.commit >= leader.cut_index;
-        self.scenario.modes[0].is_direct() && leader.stage == Stage::AwaitsMark && is_applied
-    }
-
-    /// Handles the `Mark` request of a client that coordinates a backup itself. The leader appends a checkpoint entry
-    /// to its log, and the backup captures the shard at that entry's index.
-    pub(super) fn mark(&self, state: &mut State, shard: usize) -> Option<()> {
-        let leader = state.shards[shard].addressee();
-        require(state.is_hold_answered && leader.stage == Stage::AwaitsMark && self.has_held(shard, leader))?;
-
-        leader.log.append(Entry::Mark);
-        leader.cut_index = leader.log.last_index();
-        leader.stage = Stage::Held;
-        Some(())
-    }
-
     /// Returns whether the leader has effectively kept writes paused for the snapshot or backup. This is still true
-    /// after the pause timed out, as long as nothing was proposed since. On an older release, a timeout always
-    /// invalidates the pause.
-    fn has_held(&self, shard: usize, leader: &Leader) -> bool {
-        match self.scenario.modes[shard] {
-            Mode::OlderBackup => leader.is_holding,
-            _ => leader.log.last_index() == leader.cut_index || self.has(Fault::GrownLogPasses),
-        }
+    /// after the pause timed out, as long as nothing was proposed since.
+    fn has_held(&self, leader: &Leader) -> bool {
+        leader.log.last_index() == leader.cut_index || self.has(Fault::GrownLogPasses)
     }
 
-    /// Makes a leader resume the writes that it paused for a snapshot or backup. Normally, the meta shard's leader
-    /// requests this with a `Release` message. If the backup client coordinates the shards itself, its request to
-    /// confirm leadership (`Prove`) resumes the writes instead.
+    /// Makes a leader resume the writes that it paused for a snapshot or backup. The meta shard's leader requests this with
+    /// a `Release` message.
     pub(super) fn release(&self, state: &mut State, shard: usize) -> Option<()> {
         require(state.is_hold_answered)?;
-        if self.scenario.modes[shard].is_direct() {
-            require(self.have_all_reported(state))?;
-        } else {
-            let is_echoed = state.shards[shard].echoed_ticket == state.shards[shard].ticket;
-            require(is_echoed || self.has(Fault::AnyTicketPasses))?;
-        }
+
+        let is_echoed = state.shards[shard].echoed_ticket == state.shards[shard].ticket;
+        require(is_echoed || self.has(Fault::AnyTicketPasses))?;
 
         let leader = state.shards[shard].addressee();
-        require(leader.stage == Stage::Held && self.has_held(shard, leader))?;
+        require(leader.stage == Stage::Held && self.has_held(leader))?;
 
         leader.stage = Stage::Released;
         leader.is_holding = false;
         Some(())
     }
 
-    /// Confirms that a shard's leader still leads, with a ReadIndex round that started after it resumed writes. A node
-    /// on an older release commits an empty entry instead, which gives the same guarantee.
+    /// Confirms that a shard's leader still leads, with a ReadIndex round that started after it resumed writes.
     pub(super) fn confirm_leadership(&self, state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.addressee().stage == Stage::Released)?;

@@ -38,7 +38,7 @@ pub(super) struct Scenario {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Snapshot,
-    /// A backup at cluster feature level 5. It has these steps:
+    /// A backup. It has these steps:
     ///
     /// 1. `Hold`: each leader pauses writes and appends a checkpoint entry. The backup captures the shard at that
     ///    entry's index.
@@ -46,16 +46,6 @@ pub(super) enum Mode {
     /// 3. `Mark`: the client fetches the captured shard states.
     /// 4. `Prove`: the client fetches each leader's confirmation that its state is valid.
     Backup,
-    /// A backup below cluster feature level 5. The client coordinates the shards itself, with three requests:
-    ///
-    /// 1. `Hold` stops all proposals and waits until the log is applied.
-    /// 2. `Mark` appends a checkpoint entry, while other proposals stay paused.
-    /// 3. `Prove` resumes writes.
-    DirectBackup,
-    /// A client-coordinated backup on a node that runs an older release. Such a node doesn't pause all writes. It only
-    /// pauses shard splits and two steps of two-phase commit: the commit decision (`Decide`) and the final cleanup
-    /// (`Forget`). If the pause times out, that node's part of the backup fails.
-    OlderBackup,
 }
 
 /// A bug to inject into the protocol that makes snapshots and backups consistent across shards. The checker must detect
@@ -97,13 +87,5 @@ impl Scenario {
     /// Returns the index of the child shard that the scenario's split creates.
     pub(super) fn child(&self) -> usize {
         self.shards.len()
-    }
-}
-
-impl Mode {
-    /// Returns whether the backup client asks each shard to pause writes directly, instead of leaving that to the meta
-    /// shard's leader.
-    pub(super) fn is_direct(self) -> bool {
-        matches!(self, Self::DirectBackup | Self::OlderBackup)
     }
 }

@@ -75,7 +75,7 @@ impl Model {
         }
 
         for shard in 0..scenario.shards.len() + usize::from(!scenario.split.is_empty()) {
-            steps.extend([Step::Commit, Step::Hold, Step::Lapse, Step::Mark].map(|step| step(shard)));
+            steps.extend([Step::Commit, Step::Hold, Step::Lapse].map(|step| step(shard)));
             steps.extend(
                 [Step::Release, Step::ConfirmLeadership, Step::Report, Step::AnswerConfirmation]
                     .map(|step| step(shard)),
@@ -101,7 +101,6 @@ impl Model {
             Step::Abandon(shard) => Self::abandon(state, shard),
             Step::Reelect(shard) => self.reelect(state, shard),
             Step::CollectHolds => self.collect_holds(state),
-            Step::Mark(shard) => self.mark(state, shard),
             Step::Release(shard) => self.release(state, shard),
             Step::ConfirmLeadership(shard) => self.confirm_leadership(state, shard),
             Step::Report(shard) => self.report(state, shard),

@@ -2,7 +2,7 @@
 
 use super::{
     Model,
-    scenario::{Fault, Key, Mode},
+    scenario::{Fault, Key},
     state::{Entry, Leader, Log, Operation, Read, State, require, writers},
 };
 
@@ -28,9 +28,7 @@ impl Model {
         let Leader { log, is_holding, .. } = state.shards[shard].leader;
         require(!log.has(entry) && self.owns(shard, log, key))?;
 
-        let is_older = self.scenario.modes[shard] == Mode::OlderBackup;
-        let passes_the_hold = is_older && !matches!(entry, Entry::Decide | Entry::Forget | Entry::Split);
-        require(!is_holding || passes_the_hold)?;
+        require(!is_holding)?;
 
         let is_applied = |entry, key| state.shards[self.owner(state, key)].leader.applied().has(entry);
         let is_undecided = !log.has(Entry::Decide) && !log.has(Entry::Abort);

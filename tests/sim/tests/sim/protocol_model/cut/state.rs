@@ -10,8 +10,7 @@ pub(super) struct State {
     pub(super) reads: [Read; 2],
     pub(super) was_leader_deposed: bool,
     /// Whether the first phase of the snapshot or backup has ended, in which all shards pause writes. The next phase
-    /// starts with the message that resumes writes (`Release`). In a client-coordinated backup, it starts with the
-    /// request for a checkpoint (`Mark`) instead.
+    /// starts with the message that resumes writes (`Release`).
     pub(super) is_hold_answered: bool,
     /// For each invoked operation, a bitset of the operations that had completed before its invocation.
     pub(super) called_after: [Option<u8>; OPERATIONS],
@@ -54,9 +53,6 @@ pub(super) struct Leader {
 pub(super) enum Stage {
     #[default]
     Free,
-    /// The leader has paused writes for a client-coordinated backup, and is waiting for the client's request to append
-    /// a checkpoint entry.
-    AwaitsMark,
     Held,
     Released,
     Confirmed,
@@ -124,7 +120,6 @@ pub(super) enum Step {
     Abandon(usize),
     Reelect(usize),
     CollectHolds,
-    Mark(usize),
     Release(usize),
     ConfirmLeadership(usize),
     Report(usize),

@@ -7,7 +7,7 @@ use super::{
     scenario::{
         Fault::{self, *},
         Key::{A, B, X, Y, Z},
-        Mode::{Backup, DirectBackup, OlderBackup, Snapshot},
+        Mode::{Backup, Snapshot},
         Scenario,
     },
     state::writers,
@@ -101,7 +101,7 @@ fn a_snapshot_of_one_tag_agrees_with_a_cut() {
 
 #[test]
 #[ignore = "slow"]
-fn a_backup_at_level_5_is_one_moment() {
+fn a_backup_is_one_moment() {
     let puts = Scenario { modes: [Backup; 3], ..PUTS };
     check(
         Scenario { reads: &[&[X]], ..puts },
@@ -110,34 +110,6 @@ fn a_backup_at_level_5_is_one_moment() {
     check(Scenario { deposes_a_leader: true, ..puts }, &[(NoLeadershipConfirmation, Cycle)]);
     check(Scenario { repeats_hold: true, ..puts }, &[(AnyTicketPasses, Cycle), (ReleaseLeavesTwice, Cycle)]);
     check(Scenario { modes: [Backup; 3], split: &[A], ..TRANSACTION }, &[]);
-}
-
-#[test]
-fn a_direct_backup_is_one_moment_without_older_nodes() {
-    check(Scenario { modes: [DirectBackup; 3], reads: &[&[X]], ..PUTS }, &[]);
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_backup_with_an_older_node_tears_no_transaction() {
-    let newer_primary = Scenario { modes: [DirectBackup, OlderBackup, OlderBackup], ..TRANSACTION };
-    check(
-        Scenario { deposes_a_leader: true, ..newer_primary },
-        &[(NoLeadershipConfirmation, Torn), (GrownLogPasses, Torn)],
-    );
-    check(Scenario { split: &[A], ..newer_primary }, &[(ReleaseLeavesEarly, Torn)]);
-
-    let older_primary = Scenario { modes: [OlderBackup, DirectBackup, DirectBackup], ..TRANSACTION };
-    check(Scenario { deposes_a_leader: true, ..older_primary }, &[]);
-    check(Scenario { split: &[B], ..older_primary }, &[]);
-}
-
-#[test]
-fn leaders_that_disagree_on_the_level_complete_no_backup() {
-    for modes in [[Backup, DirectBackup, Backup], [DirectBackup, Backup, Backup]] {
-        let coverage = Model { scenario: Scenario { modes, ..PUTS }, fault: None }.search().unwrap();
-        assert!(coverage.cuts.is_empty());
-    }
 }
 
 mod large {

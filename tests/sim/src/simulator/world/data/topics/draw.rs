@@ -312,8 +312,7 @@ impl CallGenerator<'_> {
         self.command(TopicAction::Fail(group.clone(), deliveries, failure.because(&format!("r{}", self.number))))
     }
 
-    /// Generates a random topic maintenance command, such as a rewind or a purge. These commands need cluster feature
-    /// level 4 or 5.
+    /// Generates a random topic maintenance command, such as a rewind or a purge.
     fn maintenance_action(&mut self, group: Name) -> TopicAction {
         let offset = self.rng.u64(..=self.ledger.map_or(0, Ledger::next));
         match self.rng.u32(..6) {
