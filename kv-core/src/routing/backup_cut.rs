@@ -20,10 +20,6 @@ use crate::model::{
     types::{NodeId, ShardId},
 };
 
-/// Maximum time for which shard leaders may pause writes for a backup, as a multiple of the measured round-trip time.
-/// The pause normally takes two round trips to the leaders plus two commits, and this limit allows twice that.
-const ROUND_TRIPS_IN_A_HOLD: u64 = 8;
-
 /// A request to one replica to perform a step of the backup protocol, which captures all shards at one consistent
 /// point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +52,6 @@ pub struct ShardCut {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// The stage that measures the round-trip time to the shard leaders, before they pause writes for the backup. It
-    /// sends each leader a `Renew` request, which takes the same network path as the requests sent during the pause.
-    Measure,
     Hold,
     Mark,
     Confirm,
@@ -103,7 +96,7 @@ impl Cut {
     /// time limit for pausing writes, the new one gets a longer limit.
     #[must_use]
     pub fn next_attempt(&self, map: &ShardMap) -> Self {
-        // The measured round-trip time doesn't reveal slow commits, but an expired hold does.
+        // The nodes fit the hold to their round-trip times, which don't reveal slow commits. An expired hold does.
         let needed_micros = if self.may_hold_longer() { 2 * self.held_micros } else { self.hold_micros };
         Self { hold_micros: needed_micros.min(HOLD_MICROS_MAX), ..Self::new(map, self.stall_timeout_micros) }
     }
@@ -145,7 +138,7 @@ impl Cut {
         let has_offered = part.offers.iter().any(|(other, _)| *other == node);
         match self.stage {
             Stage::Prepare if !part.is_answered => Some(BackupStep::Prepare),
-            Stage::Prepare | Stage::Measure => is_leader.then_some(BackupStep::Renew),
+            Stage::Prepare => is_leader.then_some(BackupStep::Renew),
             Stage::Hold => is_leader.then_some(BackupStep::Hold { micros: self.hold_micros }),
             Stage::Mark => is_leader.then_some(BackupStep::Mark),
             Stage::Confirm => is_leader.then_some(BackupStep::Prove),
@@ -219,9 +212,6 @@ impl Cut {
         if !cover_the_ring(self.shards.values().filter_map(|part| part.state.arc)) {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a shard is being split"));
         }
-        if self.stage == Stage::Measure {
-            self.hold_micros = (ROUND_TRIPS_IN_A_HOLD * round_micros).clamp(self.hold_micros, HOLD_MICROS_MAX);
-        }
         self.begin_next_stage();
         Ok(())
     }
@@ -232,7 +222,7 @@ impl Cut {
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         for (call, result) in results {
             // Ignore renewal results. A failed renewal surfaces in the shard's next step.
-            if call.step != BackupStep::Renew || self.stage == Stage::Measure {
+            if call.step != BackupStep::Renew {
                 by_shard.entry(call.shard).or_default().push((call.node, result));
             }
         }
@@ -254,8 +244,7 @@ impl Cut {
 
     fn begin_next_stage(&mut self) {
         self.stage = match self.stage {
-            Stage::Prepare => Stage::Measure,
-            Stage::Measure => Stage::Hold,
+            Stage::Prepare => Stage::Hold,
             Stage::Hold => Stage::Mark,
             Stage::Mark => Stage::Confirm,
             Stage::Confirm => Stage::Offer,
@@ -294,8 +283,6 @@ impl ShardCut {
                     self.state = state;
                     self.nodes.sort_by_key(|other| *other != node);
                 }
-                // Any response, even an error, measures the round-trip time.
-                (Stage::Measure, _) if !is_late => {}
                 (Stage::Hold | Stage::Confirm, Ok(BackupAnswer::Done)) => {}
                 (Stage::Offer, Ok(BackupAnswer::Offered(files))) => self.offers.push((node, files)),
                 (Stage::Prepare | Stage::Offer, Ok(BackupAnswer::Pending)) => {

@@ -12,8 +12,7 @@
 //! | `Offer` | each replica | The replica waits until the mark's checkpoint is confirmed, and retains its files. |
 //!
 //! No step has a fixed time limit. A replica that is still waiting for a checkpoint responds with `Pending` and is sent
-//! the same step again, while `Renew` keeps the cut alive on the other replicas. The client measures its latency to the
-//! leaders, and requests a hold that is long enough for it.
+//! the same step again, while `Renew` keeps the cut alive on the other replicas.
 //!
 //! Invariant: a cut only writes level 1 entries, so it works during an upgrade hold.
 

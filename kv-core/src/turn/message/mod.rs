@@ -153,7 +153,7 @@ pub enum PeerMessage {
         /// The sending replica's checkpoints and their digests.
         report: MarkReport,
     },
-    /// A replica's estimate of its shard's clock. Requires feature level 3.
+    /// A replica's estimate of its shard's clock.
     Time {
         /// The shard whose time is reported.
         shard: ShardId,
@@ -215,7 +215,7 @@ pub enum PeerMessage {
         /// The step's outcome, or the reason why it failed.
         result: Box<Result<StepAnswer, StepFailure>>,
     },
-    /// A message of the protocol that takes a consistent cut for a read snapshot or a backup. Requires feature level 5.
+    /// A message of the protocol that takes a consistent cut for a read snapshot or a backup.
     Cut(Box<CutMessage>),
     /// Announces the version of the sender's user table, or 0 if it has none.
     UsersVersion(u64),

@@ -1,5 +1,5 @@
 //! The messages that establish a cut (a consistent point across shards), exchanged between its coordinator and the
-//! nodes that lead shards. They require feature level 5.
+//! nodes that lead shards.
 //!
 //! Any of them may be lost, delayed or duplicated. That can make an attempt fail, but never makes a snapshot incorrect.
 
