@@ -14,5 +14,6 @@ pub mod overload;
 pub mod pauses;
 pub mod recovery;
 pub mod restores;
+mod shapes;
 pub mod sustained_faults;
 pub mod wakeups;

@@ -1,6 +1,6 @@
 //! The rules by which a shard in the model applies each log entry and serves reads. Every commit and every response is
-//! passed to the checker. Rejections due to load or size, and those that make readers yield to writers, aren't
-//! modelled, because they are equivalent to a lost message or a Resolve.
+//! passed to the checker. Rejections due to load or size, and waits in a leader's lock queue, aren't modelled,
+//! because they are equivalent to a lost or delayed message, or to a Resolve.
 //!
 //! Each `self.has(Fault::…)` is an injected fault. To see the correct protocol, read it as `false`.
 

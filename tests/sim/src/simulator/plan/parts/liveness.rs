@@ -86,15 +86,14 @@ impl Plan {
             ..plan.workload
         };
         plan.data = Data { operations_per_second: 2, ttl_millis_max: 3_000, spread_percent: 50, ..Data::default() };
-        let has_contention = rng.u32(..4) == 0;
+
         plan.liveness = Liveness {
             is_checked: true,
-            // A coordinator that has to relay its steps is so much slower that it can lose every race for a hot key.
-            cuts_links: !has_contention,
-            has_contention,
+            cuts_links: true,
+            has_contention: rng.u32(..4) == 0,
             hot_keys: [2, 2, 3][rng.usize(..3)],
             cycle_writers: [0, 1, 2, 4][rng.usize(..4)],
-            hot_writes_percent: [0, 33][rng.usize(..2)],
+            hot_writes_percent: [0, 33, 100][rng.usize(..3)],
         };
         *self = plan;
     }

@@ -8,6 +8,7 @@
 mod deletes;
 mod expiry;
 mod heavy_writers;
+mod lock_queues;
 mod scans;
 mod shared_locks;
 mod steps;
@@ -58,6 +59,8 @@ const SCENARIOS: &[Scenario] = &[
     ("many transactions read keys that are rarely written", transactions::two_shards, shared_locks::hot_keys),
     ("transactions read what the others write", transactions::two_shards, shared_locks::crossing),
     ("a transaction reads the keys of busy writers", shared_locks::three_shards, shared_locks::busy_writers),
+    ("many callers repeat a random shape of transaction", lock_queues::four_shards, lock_queues::random_shape),
+    ("a transaction locks the counter of a flash sale", lock_queues::slow_syncs, lock_queues::flash_sale),
 ];
 
 /// Number of scenarios that check latency and resource limits. Any range of this many consecutive seeds runs each

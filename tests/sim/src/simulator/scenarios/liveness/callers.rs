@@ -11,10 +11,10 @@ use kv_core::{
 };
 use kv_judge::history::Answer;
 
-use super::{STALL_MICROS_MAX, contention::Shape, faults::PermanentFaults};
+use super::{STALL_MICROS_MAX, faults::PermanentFaults};
 use crate::simulator::{
     report::failure::liveness::{COMMITS, SERVES},
-    scenarios::changes::stage::SECOND,
+    scenarios::{changes::stage::SECOND, shapes::Shape},
     world::World,
 };
 

@@ -22,9 +22,8 @@
 //!
 //! Time bounds count from the last restart or change of faults, if that is later. All safety checks stay enabled.
 //!
-//! *Not covered*: contention while a link between healthy nodes is cut, which can starve a caller. Nor are moves,
-//! splits, repairs, older builds, corruption, full disks and heavy loads, some of which [`super::sustained_faults`] and
-//! [`super::limits`] cover.
+//! *Not covered*: moves, splits, repairs, older builds, corruption, full disks and heavy loads, some of which
+//! [`super::sustained_faults`] and [`super::limits`] cover.
 
 mod callers;
 mod contention;

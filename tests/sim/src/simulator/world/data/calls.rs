@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// Sends a unique transaction without requirements, and returns its number for [`Self::take_transaction_result`].
+    /// Sends a unique transaction, and returns its number for [`Self::take_transaction_result`].
     pub(crate) fn transact_for_result(&mut self, client: usize, transaction: Transaction) -> u64 {
         let number = self.data.last;
         self.data.awaited.insert(number, None);
