@@ -43,7 +43,7 @@ use crate::{
     model::{
         command::{Command, Transaction},
         error::Error,
-        types::{BatchNumber, Key, NodeId, ShardId, Time},
+        types::{BatchNumber, NodeId, ShardId},
     },
     state::record::StateHeader,
     storage::{
@@ -120,18 +120,6 @@ impl Replica {
     pub(crate) fn check_transaction(&self, transaction: &Transaction, cx: &Context<'_>) -> Result<(), Error> {
         requests::backups::check_open(&self.machine)?;
         self.requests.check_transaction(transaction, &self.consensus, &self.machine, cx)
-    }
-
-    /// Records that readers blocked a transaction's write of `key` in another shard, which then reserved the key. This
-    /// replica must lead the transaction's primary shard.
-    pub(crate) fn record_foreign_reservation(&mut self, key: &Key, steady: Time) {
-        self.requests.record_foreign_reservation(key, steady);
-    }
-
-    /// Returns whether readers have blocked a write of `transaction`, so that one of its keys is reserved for it. This
-    /// replica must lead the transaction's primary shard.
-    pub(crate) fn has_reservation(&self, transaction: &Transaction, steady: Time) -> bool {
-        self.requests.has_reservation(transaction, steady)
     }
 
     /// Queues a command that the node itself issued, with no client waiting for the result. Returns false if too many

@@ -24,7 +24,7 @@ use crate::{
         range::KeyRange,
         shard_map::{Arc, NodeDescription, ShardMap},
         topic::Partition,
-        transaction::Transaction,
+        transaction::Access,
         types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, ShardId, Term, Token},
         users::UserStore,
     },
@@ -243,10 +243,14 @@ impl ShardState {
         self.locks.in_partition(partition)
     }
 
-    /// Returns a lock that the single-shard `transaction` has to wait for, if any.
-    #[must_use]
-    pub fn lock_blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
-        self.locks.blocking(transaction, self.header.level)
+    /// Iterates over the locks that conflict with an `access` to `key`.
+    pub(crate) fn conflicting_locks(&self, key: &Key, access: Access) -> impl Iterator<Item = &KeyLock> + use<'_> {
+        self.locks.conflicting(key, access.is_exclusive(self.header.level))
+    }
+
+    /// Returns whether the transaction `owner` holds a lock on `key`.
+    pub(crate) fn is_locked_by(&self, key: &Key, owner: &TransactionId) -> bool {
+        self.locks.held_by(key.as_bytes(), owner).next().is_some()
     }
 
     /// Returns whether `lock` is currently held and its key belongs to this shard.

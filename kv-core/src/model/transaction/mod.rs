@@ -90,8 +90,8 @@ impl Increment {
     }
 }
 
-/// The way in which a transaction uses a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The way in which a transaction uses a key. The stronger access compares greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// The key is read, or has a requirement.
     Read,

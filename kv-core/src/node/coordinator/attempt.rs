@@ -3,18 +3,30 @@
 //!
 //! An attempt prepares the keys on all non-primary shards concurrently, and collects the responses. If every key was
 //! locked, the next step is `Decide`. Otherwise it is `Resolve`.
+//!
+//! An attempt with hot keys first visits their shards and its primary shard, one at a time and in ring order. It waits in
+//! each shard's lock queue: for its turn in the primary shard, and for its locks elsewhere. It then prepares the
+//! remaining shards as usual, without waiting.
+//!
+//! Invariant: a waiting attempt holds only locks and turns at lower ring positions, so attempts can't deadlock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::contention::HotKeys;
 use crate::{
     model::{
         command::{
             Lifetime, SessionStamp, Transaction,
-            transaction::TRANSACTION_BYTES_MAX,
-            two_phase::{AbortReason, Decide, GrantedLock, LockId, Prepare, Resolve, Step, StepAnswer, TransactionId},
+            transaction::{Access, TRANSACTION_BYTES_MAX},
+            two_phase::{
+                AbortReason, AwaitTurn, Decide, GrantedLock, LockId, OnConflict, Prepare, Resolve, Step, StepAnswer,
+                TransactionId,
+            },
         },
         error::{Error, ErrorKind, Outcome, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
-        types::{Position, Value},
+        ring,
+        shard_map::CheckedMap,
+        types::{Key, Position, Value},
     },
     state::ShardState,
 };
@@ -24,8 +36,10 @@ pub(super) struct CommitAttempt {
     stamp: SessionStamp,
     owner: TransactionId,
     granted: Vec<GrantedLock>,
+    /// The steps of the first phase that were not sent yet, in reverse order.
+    upcoming: Vec<Step>,
     /// Number of keys whose lock request (the `Prepare` step) is still in flight. This counts keys rather than
-    /// requests, because a shard split may divide one request into several.
+    /// requests, because a shard split may divide one request into several. A request for a turn counts as one.
     unanswered: usize,
     /// Total size of the values returned by the `Prepare` steps, in bytes.
     read_bytes: usize,
@@ -39,12 +53,13 @@ pub(super) struct CommitAttempt {
 
 impl CommitAttempt {
     /// Starts a two-phase commit attempt, and returns it along with the first protocol step to send. `primary` is the
-    /// state of the primary shard, which decides the commit. `yields_to_writers` is the flag of its [`Prepare`] steps.
+    /// state of the primary shard, which decides the commit. The attempt waits for its keys if `hot` is given.
     pub(super) fn begin(
         transaction: &Transaction,
         stamp: SessionStamp,
         primary: Option<&ShardState>,
-        yields_to_writers: bool,
+        hot: Option<&HotKeys>,
+        map: &CheckedMap,
     ) -> (Self, Step) {
         let owner = TransactionId::of(transaction, stamp);
 
@@ -53,22 +68,57 @@ impl CommitAttempt {
         // id, which would make the transaction undecided again after its locks were released.
         let arc = primary.filter(|state| state.is_undecided(&owner)).and_then(ShardState::arc);
         // Keys in the primary shard need no locks, because `Decide` checks and writes them in a single Raft entry.
-        let part = transaction.part(|position| arc.is_some_and(|arc| !arc.contains(position)));
+        let is_foreign = |position| arc.is_some_and(|arc| !arc.contains(position));
+        let read_bytes_max = TRANSACTION_BYTES_MAX.saturating_sub(transaction.bytes());
+        let prepare = |part, on_conflict| Step::Prepare(Prepare { owner, part, read_bytes_max, on_conflict });
+
+        let shard_at = |position| map.row_at(position).map(|row| row.shard);
+        let mut hot_shards = BTreeSet::new();
+        let mut waits = BTreeMap::new();
+        if let Some(hot) = hot {
+            for position in transaction.keys().filter(|key| hot.contains(key)).map(position_of) {
+                let shard = shard_at(position);
+                if is_foreign(position) && hot_shards.insert(shard) {
+                    let part = transaction.part(|other| is_foreign(other) && shard_at(other) == shard);
+                    waits.insert(position, prepare(part, OnConflict::Wait));
+                }
+            }
+
+            let mut keys = BTreeMap::new();
+            for (key, access) in transaction.accesses().filter(|(key, _)| !is_foreign(position_of(key))) {
+                let strongest: &mut Access = keys.entry(key.clone()).or_insert(access);
+                *strongest = access.max(*strongest);
+            }
+            waits.insert(owner.primary, Step::AwaitTurn(AwaitTurn { owner, keys: keys.into_iter().collect() }));
+        }
+
+        let is_cold = |position| hot_shards.is_empty() || !hot_shards.contains(&shard_at(position));
+        let cold = transaction.part(|position| is_foreign(position) && is_cold(position));
+        let has_cold_keys = cold.keys().next().is_some();
+        let last = has_cold_keys.then(|| prepare(cold, OnConflict::Refuse));
 
         let mut attempt = Self {
             stamp,
             owner,
             granted: Vec::new(),
-            unanswered: part.keys().collect::<BTreeSet<_>>().len(),
+            upcoming: last.into_iter().chain(waits.into_values().rev()).collect(),
+            unanswered: 0,
             read_bytes: 0,
             abort_reason: arc.is_none().then_some(AbortReason::Aborted),
             cause: None,
             may_commit: false,
         };
+        let step = attempt.next_step(transaction).expect("a new attempt has no step in flight");
+        (attempt, step)
+    }
 
-        let read_bytes_max = TRANSACTION_BYTES_MAX.saturating_sub(transaction.bytes());
-        let step = attempt.second_phase(transaction);
-        (attempt, step.unwrap_or(Step::Prepare(Prepare { owner, part, read_bytes_max, yields_to_writers })))
+    /// Handles the result of the `AwaitTurn` step.
+    pub(super) fn handle_turn_result(&mut self, result: &Result<StepAnswer, ErrorKind>) {
+        assert_eq!(self.unanswered, 1, "a turn is awaited alone");
+        self.unanswered = 0;
+        if *result != Ok(StepAnswer::Done) {
+            self.fail(result.as_ref().err().copied().unwrap_or(ErrorKind::Timeout));
+        }
     }
 
     /// Handles the result of the `Prepare` step for `part`, which is one shard's share of the transaction `whole`.
@@ -105,7 +155,7 @@ impl CommitAttempt {
                 self.mark_aborted(write.in_whole(part, whole).map_or(AbortReason::Aborted, AbortReason::Rejected));
             }
             Ok(StepAnswer::NotGranted(reason)) => self.mark_aborted(reason),
-            Ok(StepAnswer::YieldToWriters(..)) => self.mark_aborted(AbortReason::Aborted),
+            Ok(StepAnswer::Contended(_) | StepAnswer::Queued) => self.mark_aborted(AbortReason::Aborted),
             Ok(_) => self.fail(ErrorKind::Internal),
             // The keys may have been locked despite the error. If so, their shard's leader will find and resolve the
             // locks.
@@ -132,16 +182,21 @@ impl CommitAttempt {
         read
     }
 
-    /// Returns the step for the second phase of the commit: `Decide` to commit, or `Resolve` to abort. Returns `None`
-    /// while any `Prepare` step is still in flight. Even a failed attempt waits for all responses, because it needs the
-    /// lock ids to release the locks.
-    pub(super) fn second_phase(&mut self, whole: &Transaction) -> Option<Step> {
+    /// Returns the next step to send. After the first phase, that is `Decide` to commit, or `Resolve` to abort. Returns
+    /// `None` while any `Prepare` step is still in flight. Even a failed attempt waits for all responses, because it
+    /// needs the lock ids to release the locks.
+    pub(super) fn next_step(&mut self, whole: &Transaction) -> Option<Step> {
         if self.unanswered > 0 {
             return None;
         }
         assert!(!self.may_commit, "an attempt begins its second phase once");
         if self.abort_reason.is_some() {
             return Some(self.resolve());
+        }
+
+        if let Some(step) = self.upcoming.pop() {
+            self.unanswered = step.transaction().map_or(1, |part| part.keys().collect::<BTreeSet<_>>().len());
+            return Some(step);
         }
 
         self.may_commit = true;
@@ -201,6 +256,10 @@ impl CommitAttempt {
         if self.may_commit { Outcome::Unknown } else { Outcome::NotApplied }
     }
 
+    pub(super) fn is_aborted(&self) -> bool {
+        self.abort_reason.is_some()
+    }
+
     pub(super) fn is_prepared(&self) -> bool {
         self.unanswered == 0
     }
@@ -225,4 +284,8 @@ impl CommitAttempt {
     pub(super) fn take_cause(&mut self) -> Option<Error> {
         self.cause.take()
     }
+}
+
+pub(super) fn position_of(key: &Key) -> Position {
+    ring::position(key.as_bytes())
 }

@@ -32,6 +32,11 @@
 //! primary shard's Raft log, and any node can query it. Each lock identifies its transaction, and thereby the primary
 //! shard.
 //!
+//! # Conflicts
+//!
+//! A step that finds a key locked aborts its attempt, and the coordinator marks the key as *hot*. An attempt with hot
+//! keys waits for them in the shards' lock queues, in an order that rules out deadlocks. See [`attempt`].
+//!
 //! # If the coordinator crashes
 //!
 //! - **Before `Decide`**: locks remain, and there is no outcome. The leader of a shard with locks sends `Resolve`,
@@ -59,16 +64,16 @@
 //! # Submodules
 //!
 //! - [`transactions`] drives a client's transaction to completion, making more than one [`attempt`] if necessary.
-//!   [`sessions`] provides sessions for clients that have none, and [`readers`] holds back transactions that would
-//!   not get their read locks.
+//!   [`sessions`] provides sessions for clients that have none, and [`contention`] tracks hot keys and their writers.
 //! - [`step_sender`] delivers a step to its shard's leader. It uses [`own_requests`] if the leader is local, and
 //!   [`relayed_steps`] if the leader is unreachable from this node.
 //! - [`lock_recovery`] cleans up the locks that other coordinators left behind.
 
 mod attempt;
+mod contention;
 mod lock_recovery;
 mod own_requests;
-mod readers;
+
 mod relayed_steps;
 mod sessions;
 mod step_sender;
@@ -171,13 +176,14 @@ impl Coordinator {
     fn handle_ended_step(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         let Self { transactions, sender, recovery } = self;
         match (ended.purpose, ended.step, ended.result) {
-            (StepPurpose::Transaction(number), Step::Prepare(prepare), result) => {
-                if let Some(step) = transactions.handle_prepare_result(number, &prepare, result, shards, cx) {
+            (StepPurpose::Transaction(number), step @ (Step::Prepare(_) | Step::AwaitTurn(_)), result) => {
+                if let Some(step) = transactions.handle_prepare_result(number, step, result, cx) {
                     sender.send(step, StepPurpose::Transaction(number), shards, cx);
                 }
             }
             (StepPurpose::Transaction(number), step, result) => {
                 transactions.handle_decision(number, &step, result, sender, shards, cx);
+                transactions.begin_writers(sender, shards, cx);
             }
             (StepPurpose::Unlock(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(_, listed))) => {
                 point!(LockRecoveredAsCommitted if !listed.is_empty());

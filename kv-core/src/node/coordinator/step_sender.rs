@@ -17,7 +17,7 @@ use crate::{
         shard_map::CheckedMap,
         types::{NodeId, Position, ShardId, Time},
     },
-    node::{environment::view::NodeView, local_shards::LocalShards, replicas::Replicas},
+    node::{environment::view::NodeView, local_shards::LocalShards},
     routing::router::{OperationKind, Relay, Retry},
     turn::{Context, PeerHealth, io::Operation, message::PeerMessage},
 };
@@ -79,7 +79,7 @@ pub(super) struct EndedStep {
 impl StepPurpose {
     fn fits(self, step: &Step) -> bool {
         match self {
-            Self::Transaction(_) => matches!(step, Step::Prepare(_) | Step::Decide(_) | Step::Resolve(_)),
+            Self::Transaction(_) => !matches!(step, Step::Finish(_) | Step::Forget(_)),
             Self::Unlock(_) => matches!(step, Step::Resolve(_) | Step::Finish(_)),
             Self::Forget => matches!(step, Step::Forget(_)),
         }
@@ -107,7 +107,11 @@ impl StepSender {
         cx: &mut Context<'_>,
     ) {
         debug_assert!(purpose.fits(&step), "a step is sent only for a purpose that can go on from its answer");
-        let micros = if matches!(step, Step::Prepare(_)) { PREPARE_TIMEOUT_MICROS } else { STEP_TIMEOUT_MICROS };
+        let micros = if matches!(step, Step::Prepare(_) | Step::AwaitTurn(_)) {
+            PREPARE_TIMEOUT_MICROS
+        } else {
+            STEP_TIMEOUT_MICROS
+        };
         let deadline = cx.steady.plus_micros(micros);
         self.send_parts(None, PendingStep::new(step, purpose, deadline, None, deadline), shards, cx);
     }
@@ -147,7 +151,7 @@ impl StepSender {
         for (shard, step) in parts {
             let number = number.unwrap_or_else(|| cx.unique.next_number());
             let mut part = PendingStep::new(step, purpose, deadline, relay.clone(), cx.steady);
-            let receiver = shard.and_then(|shard| self.choose_receiver(&mut part, shard, shards.replicas, cx));
+            let receiver = shard.and_then(|shard| self.choose_receiver(&mut part, shard, shards, cx));
             let step = Box::new(part.step.clone());
             self.keep(number, part);
             match receiver {
@@ -174,18 +178,25 @@ impl StepSender {
         &self,
         pending: &mut PendingStep,
         shard: ShardId,
-        replicas: &Replicas,
-        cx: &Context<'_>,
+        shards: &LocalShards<'_>,
+        cx: &mut Context<'_>,
     ) -> Option<(NodeId, ShardId)> {
         let row = cx.map.row(shard)?;
         let relay = pending.relay.get_or_insert_with(|| {
-            let leader = match replicas.get(shard) {
+            let leader = match shards.replicas.get(shard) {
                 Some(replica) => replica.leader(),
                 None => self.leaders.get(&shard).copied(),
             };
             Relay::new(cx.node, pending.deadline, OperationKind::SessionWrite, false).with_leader_hint(leader)
         });
-        let (node, micros) = relay.next(row, cx.steady);
+        let (mut node, micros) = relay.next(row, cx.steady);
+        // An unreachable node would cost the step a whole timeout, while its transaction holds other keys. Ask another
+        // replica instead, which can relay the step.
+        if !shards.peers.is_connected(node) {
+            let nodes = row.replicas.iter().map(|place| place.node);
+            let others: Vec<_> = nodes.filter(|other| *other != cx.node && shards.peers.is_connected(*other)).collect();
+            node = cx.unique.next_number().checked_rem(others.len() as u64).map_or(node, |at| others[at as usize]);
+        }
         // A local replica always replies, so it needs no timeout.
         pending.due = if node == cx.node { Time(u64::MAX) } else { cx.steady.plus_micros(micros) };
         pending.sent_to = Some((node, shard));
@@ -266,7 +277,8 @@ impl StepSender {
 
         let leader = failure.leader.filter(|leader| cx.map.node(*leader).is_some());
         // Retry a step that releases locks even under overload, because leftover locks would add to the load.
-        let is_retryable_overload = failure.kind == ErrorKind::Overloaded && pending.step.transaction().is_none();
+        let releases_locks = matches!(pending.step, Step::Resolve(_) | Step::Finish(_) | Step::Forget(_));
+        let is_retryable_overload = failure.kind == ErrorKind::Overloaded && releases_locks;
         let kind = if is_retryable_overload { ErrorKind::NoQuorum } else { failure.kind };
         let error = Error::unknown(kind, "a step has failed").with(|detail| detail.leader = leader);
 
@@ -350,7 +362,7 @@ impl StepSender {
                 Step::Resolve(resolve) => freed.extend(&resolve.locks),
                 Step::Finish(locks) => freed.extend(locks.iter().map(|(lock, _)| lock)),
                 Step::Forget(locks) => freed.extend(locks.iter().map(|(_, lock)| lock)),
-                Step::Prepare(_) | Step::Decide(_) => {}
+                Step::Prepare(_) | Step::AwaitTurn(_) | Step::Decide(_) => {}
             }
         }
         freed

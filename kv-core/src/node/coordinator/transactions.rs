@@ -2,19 +2,19 @@
 //!
 //! The node replies as soon as the primary shard has decided, and releases the locks afterwards. If the client has a
 //! session, an abort is reported to it, and it retries with its next sequence number. Otherwise the node uses its own
-//! session, and retries after a randomized backoff.
+//! session, and retries. The keys on which an attempt conflicted become hot, so that the retry waits for them.
 //!
 //! Invariant: the only decision reported to a client is the primary shard's. A coordinator may give up, but it never
 //! declares an abort on its own, because another coordinator may be running the same transaction.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    attempt::CommitAttempt,
+    attempt::{CommitAttempt, position_of},
+    contention::{HotKeys, WriterQueues},
     own_requests::Requester,
-    readers::ReaderQueues,
     sessions::{NoSequence, OwnSessions},
     step_sender::{StepPurpose, StepSender},
 };
@@ -23,12 +23,14 @@ use crate::{
         command::{
             Transacted, Transaction,
             transaction::TRANSACTION_BYTES_MAX,
-            two_phase::{AbortReason, Decision, Prepare, Step, StepAnswer},
+            two_phase::{AbortReason, Decision, Step, StepAnswer, TransactionId},
         },
         error::{Error, ErrorKind, Outcome, RETRY_SOON_MS},
+        level::Level,
         types::{Key, RequestId, ShardId, Time, UserId},
     },
     node::local_shards::LocalShards,
+    state::ShardState,
     turn::{
         Context,
         io::{Answer, Operation, Output, Request},
@@ -46,12 +48,9 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 const KEY_OVERHEAD_BYTES: usize = 512;
 /// Maximum backoff before an aborted transaction is retried, in ticks.
 const BACKOFF_TICKS_MAX: u64 = 4;
-/// Once this many repeatedly aborted transactions with the same primary shard are waiting to retry, the node delays all
-/// of their retries together.
-const SHARD_BACKOFF_THRESHOLD: usize = 3;
-/// Average number of ticks for which the node delays the retries of a shard's repeatedly aborted transactions. On each
-/// tick, they may proceed with a probability of one in this number.
-const SHARD_BACKOFF_TICKS: u64 = 3;
+/// A transaction that is still queued this many microseconds before its deadline times out, or at three quarters of its
+/// time if that is later. Otherwise an overloaded key would only ever be given to transactions that have no time left.
+const COMMIT_MICROS_MAX: u64 = 250_000;
 /// The timeout for opening the node's own session in a shard, in microseconds.
 const OPEN_SESSION_TIMEOUT_MICROS: u64 = 5_000_000;
 
@@ -62,22 +61,20 @@ pub(super) struct Transactions {
     /// The memory charged to all open transactions in bytes, including the values that they have read.
     bytes: usize,
     sessions: OwnSessions,
-    readers: ReaderQueues,
-    /// The primary shards in which a retried transaction has succeeded since the last tick. These shards are making
-    /// progress, so their other retries are not delayed any further.
-    progressing: BTreeSet<ShardId>,
+    hot: HotKeys,
+    writers: WriterQueues,
 }
 
 struct OpenTransaction {
     /// The client request to reply to, or `None` if the reply was already sent.
     request: Option<RequestId>,
     deadline: Time,
+    /// The time before the deadline that is set aside for the commit, in microseconds.
+    commit_micros: u64,
     /// The transaction's primary shard.
     shard: ShardId,
     transaction: Transaction,
     aborts: u64,
-    /// Whether the current attempt was refused a read lock, because the key is reserved for writers.
-    has_yielded: bool,
     phase: Phase,
 }
 
@@ -86,12 +83,16 @@ enum Phase {
     Opening,
     /// The transaction starts its next attempt after the given number of ticks.
     BackingOff(u64),
-    /// The transaction is [queued](super::readers) until a key that it reads is no longer reserved for writers.
-    Yielding,
+    /// The transaction is [queued](WriterQueues) behind this node's other writers of a hot key.
+    Queued,
     Attempting(Box<CommitAttempt>),
 }
 
 impl OpenTransaction {
+    fn has_time_to_commit(&self, now: Time) -> bool {
+        now.plus_micros(self.commit_micros) < self.deadline
+    }
+
     fn bytes(&self) -> usize {
         let read_bytes = if let Phase::Attempting(attempt) = &self.phase { attempt.read_bytes() } else { 0 };
         memory_cost(&self.transaction) + read_bytes
@@ -120,7 +121,7 @@ impl Transactions {
             shard,
             transaction,
             aborts: 0,
-            has_yielded: false,
+            commit_micros: COMMIT_MICROS_MAX.min(deadline.micros_since(cx.now) / 4),
             phase: Phase::Opening,
         };
         self.open.insert(number, open);
@@ -162,21 +163,11 @@ impl Transactions {
         }
 
         let primary = shards.replicas.state(shard);
-
-        // Shared read locks can overlap without end, so every reader must yield. The exception is a transaction
-        // with a reservation of its own: two of them could otherwise wait for each other.
-        let has_reservation =
-            shards.replicas.get(shard).is_some_and(|replica| replica.has_reservation(&transaction, cx.steady));
-        point!(BlockedWriterDidNotYield if has_reservation);
-        let yields_to_writers = !has_reservation;
-        let needs_read_lock = |key: &Key| {
-            !primary.is_some_and(|state| state.owns(key)) && transaction.written_keys().all(|written| written != key)
-        };
-
-        // Wait for the keys before allocating a sequence number, so that a waiting reader doesn't occupy a slot in the
-        // session's window.
-        if !self.readers.admit(number, &transaction, |key| yields_to_writers && needs_read_lock(key)) {
-            return self.set_phase(number, Phase::Yielding);
+        let waits = self.waits_in_line(&transaction, primary);
+        // Queue before allocating a sequence number, so that a waiting writer doesn't occupy a slot in the session's
+        // window.
+        if waits && primary.is_some_and(|state| self.queue_behind_writers(number, &transaction, state, cx)) {
+            return;
         }
 
         let stamp = match transaction.session.map_or_else(|| self.sessions.take(shard, primary), Ok) {
@@ -197,9 +188,83 @@ impl Transactions {
             }
         };
 
-        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, primary, yields_to_writers);
+        let (attempt, step) = CommitAttempt::begin(&transaction, stamp, primary, waits.then_some(&self.hot), cx.map);
         self.set_phase(number, Phase::Attempting(Box::new(attempt)));
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
+    }
+
+    /// Returns whether an attempt of `transaction` would wait for its keys, instead of aborting if they are locked.
+    fn waits_in_line(&self, transaction: &Transaction, primary: Option<&ShardState>) -> bool {
+        transaction.keys().any(|key| self.hot.contains(key))
+            && primary.is_some_and(|state| state.level() >= Level::LOCK_QUEUES)
+    }
+
+    /// Queues a transaction on the first hot key that it has to lock for writing. Returns whether it must wait.
+    ///
+    /// A key whose revision the transaction requires doesn't count. Such writers wait at the key's leader, which fails
+    /// all of them together once the key changes.
+    fn queue_behind_writers(
+        &mut self,
+        number: u64,
+        transaction: &Transaction,
+        primary: &ShardState,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let is_required = |key: &Key| transaction.requirements.iter().any(|(required, _)| required == key);
+        let keys = transaction.written_keys().filter(|key| self.hot.contains(key) && !primary.owns(key));
+        let key = keys.filter(|key| !is_required(key)).min_by_key(|key| (position_of(key), *key));
+        let Some(key) = key.filter(|_| !self.writers.contains(number)) else { return false };
+
+        // A client resends its request if the response takes long. The copy only has to fetch the outcome if there is
+        // one, and otherwise takes the place of the original.
+        let id = transaction.session.map(|stamp| TransactionId::of(transaction, stamp));
+        if id.is_some_and(|id| !primary.is_undecided(&id)) {
+            return false;
+        }
+        if let Some(original) = id.and_then(|id| self.writers.find(&id)) {
+            self.take_over(original, number, cx);
+            return true;
+        }
+
+        let must_wait = self.writers.join(number, key, id);
+        if must_wait {
+            self.hot.mark(key, cx.steady);
+            self.set_phase(number, Phase::Queued);
+        }
+        must_wait
+    }
+
+    /// Makes the transaction `original` reply to the request of its `copy`, and fails the original's own request.
+    fn take_over(&mut self, original: u64, copy: u64, cx: &mut Context<'_>) {
+        let Some((request, deadline)) = self.open.get(&copy).map(|open| (open.request, open.deadline)) else { return };
+        let replaced = self.open.get_mut(&original).and_then(|open| {
+            open.deadline = open.deadline.max(deadline);
+            std::mem::replace(&mut open.request, request)
+        });
+        self.open.entry(copy).and_modify(|open| open.request = replaced);
+        let error = Error::unknown(ErrorKind::Timeout, "the transaction was resent, and the copy gets the response");
+        self.end(copy, Err(error), cx.outputs);
+    }
+
+    /// Starts the transactions that have reached the front of their queues. Their lock requests are sent after the
+    /// request that releases the previous transaction's locks.
+    pub(super) fn begin_writers(
+        &mut self,
+        sender: &mut StepSender,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_>,
+    ) {
+        while let Some((number, key)) = self.writers.pop_ready() {
+            let Some(open) = self.open.get(&number).filter(|open| matches!(open.phase, Phase::Queued)) else {
+                continue;
+            };
+            if open.has_time_to_commit(cx.now) {
+                self.hot.mark(&key, cx.steady);
+                self.begin_attempt(number, sender, shards, cx);
+            } else {
+                self.end(number, Err(timed_out(Outcome::NotApplied)), cx.outputs);
+            }
+        }
     }
 
     /// Resumes the transactions that were waiting for the node's session in `shard`, or fails them if it could not be
@@ -220,33 +285,33 @@ impl Transactions {
                 Err(error) => self.end(number, Err(error.clone().with_outcome(Outcome::NotApplied)), cx.outputs),
             }
         }
+        self.begin_writers(sender, shards, cx);
     }
 
-    /// Handles the result of one of a transaction's `Prepare` steps. After the last result, returns the second-phase
-    /// step to send.
+    /// Handles the result of one of a transaction's `Prepare` or `AwaitTurn` steps, and returns the next step to send,
+    /// if one is due.
     pub(super) fn handle_prepare_result(
         &mut self,
         number: u64,
-        prepare: &Prepare,
+        step: Step,
         result: Result<StepAnswer, ErrorKind>,
-        shards: &mut LocalShards<'_>,
         cx: &mut Context<'_>,
     ) -> Option<Step> {
         let budget_bytes = self.remaining_budget_bytes(cx.settings);
-        let OpenTransaction { shard, transaction, has_yielded, phase, .. } = self.open.get_mut(&number)?;
+        let OpenTransaction { transaction, phase, .. } = self.open.get_mut(&number)?;
         let Phase::Attempting(attempt) = phase else { return None };
-        if let Ok(StepAnswer::YieldToWriters(key, micros)) = &result {
-            // The key is reserved for writers. If this transaction is one, its retry needs to know, and a client's retry
-            // is a new request. Otherwise the key's readers wait on this node.
-            if prepare.part.written_keys().any(|written| written == key) {
-                shards.replicas.work_on(*shard, cx, |replica, cx| replica.record_foreign_reservation(key, cx.steady));
-            } else {
-                self.readers.reserve_for_writers(key, *micros, cx.steady);
-                *has_yielded = true;
-            }
+        match &result {
+            Ok(StepAnswer::Queued) if step.may_wait() && !attempt.is_aborted() => return Some(step),
+            Ok(StepAnswer::Contended(key)) => self.hot.mark(key, cx.steady),
+            _ => {}
         }
-        self.bytes += attempt.handle_prepare_result(transaction, &prepare.part, result, budget_bytes);
-        attempt.second_phase(transaction)
+
+        if let Step::Prepare(prepare) = &step {
+            self.bytes += attempt.handle_prepare_result(transaction, &prepare.part, result, budget_bytes);
+        } else {
+            attempt.handle_turn_result(&result);
+        }
+        attempt.next_step(transaction)
     }
 
     /// Handles the primary shard's response to a transaction's commit request (`Decide`) or abort request (`Resolve`).
@@ -285,6 +350,18 @@ impl Transactions {
         // lock.
         sender.finish(attempt.primary(), attempt.locks(), &listed, shards, cx);
 
+        // A `Decide` doesn't report which of the primary shard's keys was locked. The keys that are already hot stay so,
+        // or else a transaction with many keys could conflict on each of them in turn, forever.
+        if decision == Decision::NotDone(AbortReason::Aborted) {
+            let is_unlocked =
+                |key: &Key| matches!(step, Step::Decide(decide) if decide.granted.iter().all(|lock| lock.key != *key));
+            for key in transaction.keys() {
+                if is_unlocked(key) || self.hot.contains(key) {
+                    self.hot.mark(key, cx.steady);
+                }
+            }
+        }
+
         let transacted = |transacted| Ok(Answer::Transacted(Box::new(transacted)));
         let result = match (decision, attempt.take_cause()) {
             (Decision::Committed { revisions, reads, topic }, _) => {
@@ -299,7 +376,9 @@ impl Transactions {
             (Decision::NotDone(AbortReason::Aborted), Some(cause)) => Err(cause),
             // A retry needs a new sequence number. The node can allocate one from its own session, but a client with a
             // session must be notified of the abort and allocate its own.
-            (Decision::NotDone(AbortReason::Aborted), None) if has_own_session => return self.back_off(number, cx),
+            (Decision::NotDone(AbortReason::Aborted), None) if has_own_session => {
+                return self.retry(number, sender, shards, cx);
+            }
             (Decision::NotDone(AbortReason::Aborted), None) => transacted(Transacted::Aborted),
             (Decision::Forgotten, _) => {
                 let kind = if has_own_session { ErrorKind::NoQuorum } else { ErrorKind::SessionExpired };
@@ -307,45 +386,26 @@ impl Transactions {
             }
         };
 
-        // A successful retry shows that its shard is making progress, so exempt that shard from backing off on the next
-        // tick.
-        let retry = self.open.get(&number).filter(|open| open.aborts > 0 && result.is_ok());
-        self.progressing.extend(retry.map(|open| open.shard));
         self.end(number, result, cx.outputs);
     }
 
-    /// Schedules a retry of an aborted transaction. The backoff is randomized, because conflicting transactions that
-    /// wait equally long would keep conflicting forever.
-    fn back_off(&mut self, number: u64, cx: &mut Context<'_>) {
+    /// Retries an aborted transaction. The first retry starts immediately if it will wait in line. Any other follows a
+    /// randomized backoff, because conflicting transactions that wait equally long would keep conflicting forever.
+    fn retry(&mut self, number: u64, sender: &mut StepSender, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         let random = random(cx);
         let Some(open) = self.open.get_mut(&number).filter(|open| open.request.is_some()) else {
             return self.end(number, Err(timed_out(Outcome::NotApplied)), cx.outputs);
         };
         assert!(open.transaction.session.is_none(), "only its caller gives a transaction in a session a new sequence");
-        // Yielding to a writer is no conflict that a longer wait would help with, and the writer is soon through.
-        if std::mem::take(&mut open.has_yielded) {
-            return self.set_phase(number, Phase::BackingOff(1));
-        }
         open.aborts += 1;
         let ticks = 1 + random % (1 + open.aborts).min(BACKOFF_TICKS_MAX);
         self.set_phase(number, Phase::BackingOff(ticks));
-    }
+        self.writers.leave(number);
 
-    /// Chooses at random the primary shards whose repeatedly aborted transactions must not retry on this tick. A shard
-    /// whose retries are succeeding is never chosen.
-    ///
-    /// Concurrent retries with different primary shards can all abort each other. With the same primary shard, the
-    /// first retry wins. Per-transaction backoff has only a few possible lengths, so with many clients, every tick
-    /// would start retries on several shards. Pausing whole shards at random avoids this, and needs no agreement
-    /// between coordinators.
-    fn backing_off(&mut self, cx: &mut Context<'_>) -> BTreeSet<ShardId> {
-        let progressing = std::mem::take(&mut self.progressing);
-        let mut backoff_counts = BTreeMap::new();
-        for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::BackingOff(_))) {
-            *backoff_counts.entry(open.shard).or_insert(0) += 1;
+        let open = &self.open[&number];
+        if open.aborts == 1 && self.waits_in_line(&open.transaction, shards.replicas.state(open.shard)) {
+            self.begin_attempt(number, sender, shards, cx);
         }
-        backoff_counts.retain(|shard, count| *count >= SHARD_BACKOFF_THRESHOLD && !progressing.contains(shard));
-        backoff_counts.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
     }
 
     /// Sets a transaction's phase. If this ends a commit attempt, releases the attempt's memory and session sequence
@@ -363,6 +423,7 @@ impl Transactions {
     fn end(&mut self, number: u64, result: Result<Answer, Error>, outputs: &mut Vec<Output>) {
         // Changing the phase releases the attempt's memory and sequence number. The new phase is irrelevant.
         self.set_phase(number, Phase::Opening);
+        self.writers.leave(number);
         let Some(open) = self.open.remove(&number) else { return };
         self.bytes -= memory_cost(&open.transaction);
         debug_assert!(!self.open.is_empty() || self.bytes == 0, "the last transaction gives back all bytes");
@@ -374,7 +435,7 @@ impl Transactions {
         debug_assert_eq!(self.open.values().map(OpenTransaction::bytes).sum::<usize>(), self.bytes, "bytes add up");
 
         let mut beginning = Vec::new();
-        let backing_off = self.backing_off(cx);
+        self.hot.tick(cx.steady);
         for (number, open) in &mut self.open {
             let is_late = open.deadline <= cx.now;
             match &mut open.phase {
@@ -390,18 +451,16 @@ impl Transactions {
                     }
                 }
                 Phase::BackingOff(ticks) if *ticks > 1 && !is_late => *ticks -= 1,
-                Phase::BackingOff(_) if open.aborts > 1 && !is_late && backing_off.contains(&open.shard) => {}
+
                 Phase::BackingOff(_) => beginning.push(*number),
                 // `begin_attempt` fails a transaction with a timeout if its deadline has passed.
-                Phase::Opening | Phase::Yielding if is_late => beginning.push(*number),
-                Phase::Attempting(_) | Phase::Opening | Phase::Yielding => {}
+                Phase::Opening | Phase::Queued if is_late => beginning.push(*number),
+                Phase::Attempting(_) | Phase::Opening | Phase::Queued => {}
             }
         }
 
         beginning.into_iter().for_each(|number| self.begin_attempt(number, sender, shards, cx));
-        for number in self.readers.tick(cx.steady, |number| self.open.contains_key(&number)) {
-            self.begin_attempt(number, sender, shards, cx);
-        }
+        self.begin_writers(sender, shards, cx);
     }
 
     pub(super) fn clock_went_back(&mut self, micros: u64) {
@@ -417,7 +476,8 @@ fn timed_out(outcome: Outcome) -> Error {
     let message = match outcome {
         Outcome::Unknown => "the deadline passed before the transaction was decided",
         Outcome::NotApplied => {
-            "the deadline passed before the transaction had locked all its keys; others may have locked them"
+            "the transaction did not get all its keys before the deadline, and wrote nothing; if other transactions use \
+             them, make fewer concurrent calls or set a longer deadline"
         }
     };
     Error::unknown(ErrorKind::Timeout, message).with_outcome(outcome)

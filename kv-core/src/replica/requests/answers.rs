@@ -12,7 +12,7 @@ use super::{
 use crate::{
     model::{
         backup::BackupAnswer,
-        command::{ClusterOutcome, Command, CommandOutcome, Transaction},
+        command::{ClusterOutcome, Command, CommandOutcome, Transaction, two_phase::Step},
         error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         types::{Entry, Revision, Time, Token},
     },
@@ -53,6 +53,10 @@ impl Requests {
             self.topic_waits.record_applied(&commands);
         }
 
+        if self.blocked.len() > 0 && commands.iter().any(|command| !matches!(command, Command::Write(_))) {
+            self.blocked.queue.record_change();
+        }
+
         let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
         if proposed.term != term {
             // Another leader's entry was committed at this index, so the proposed entry can never commit.
@@ -77,16 +81,16 @@ impl Requests {
         for ((waiting, mut outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
             let Some(request) = waiting.unanswered() else { continue };
 
-            self.blocked.record_outcome(command, &mut outcome, machine, cx.steady);
+            if let (Command::Step(step), CommandOutcome::Stepped(stepped)) = (command, &mut outcome)
+                && let (Step::Prepare(prepare), Some(state)) = (&**step, machine.state())
+            {
+                self.blocked.record_prepare(prepare, &mut stepped.answer, state);
+            }
             let met = match outcome {
                 // The write hit a lock and had no effect. It waits, and is proposed again when the lock is released.
                 CommandOutcome::Locked => {
-                    let state = machine.state().ok_or_else(|| not_serving(machine));
-                    if let Err(error) =
-                        state.and_then(|state| self.blocked.block_write(waiting, command, state, cx.settings))
-                    {
-                        cx.reply(request, Err(error));
-                    }
+                    point!(WriteWaitedForALock);
+                    self.blocked.queue_command(waiting, command.clone(), cx);
                     continue;
                 }
                 CommandOutcome::Conflict { current } if looked_up.is_ok() => {
@@ -395,13 +399,13 @@ impl Requests {
         });
     }
 
-    /// Returns whether any request is waiting for a transaction lock that has since been released.
+    /// Returns whether any request that is waiting for a transaction lock may be able to proceed.
     #[inline]
     pub(crate) fn can_unblock(&self, machine: &Machine) -> bool {
-        self.blocked.has_released_locks(machine)
+        self.blocked.can_unblock(machine)
     }
 
-    /// Serves the reads and requeues the writes that were waiting for transaction locks that have since been released.
+    /// Serves the reads and proposes the commands that no longer have to wait for transaction locks.
     ///
     /// # Errors
     /// Fails if the key index fails. The remaining reads are served after the state is reloaded.
@@ -412,15 +416,15 @@ impl Requests {
         cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
+        self.blocked.advance_queue(machine, &mut self.proposals, cx);
+
         let mut answered = Ok(());
-        for lock in self.blocked.released_locks(machine).cloned().collect::<Vec<_>>() {
-            let (reads, writes) = self.blocked.take(&lock);
-            writes.into_iter().for_each(|queued| self.proposals.queue(queued));
-            for blocked in reads {
+        for lock in self.blocked.released_locks(machine).collect::<Vec<_>>() {
+            for blocked in self.blocked.take_reads(lock) {
                 // A range read may have to wait for several older locks in turn. After a key index failure, the
                 // remaining reads are also requeued until the state is reloaded.
-                if let Some(lock) = blocked.next_lock(state).or_else(|| answered.is_err().then(|| lock.clone())) {
-                    self.blocked.requeue_read(blocked, lock, state);
+                if let Some(lock) = blocked.next_lock(state).or_else(|| answered.is_err().then_some(lock)) {
+                    self.blocked.queue_read(blocked, lock, state);
                     continue;
                 }
 
@@ -434,7 +438,7 @@ impl Requests {
 
                 answered = self.answer_from(state, &blocked.read, age_micros, consensus, machine, cx);
                 if answered.is_err() {
-                    self.blocked.requeue_read(blocked, lock.clone(), state);
+                    self.blocked.queue_read(blocked, lock, state);
                 }
             }
         }

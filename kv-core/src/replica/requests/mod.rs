@@ -7,7 +7,7 @@
 //! - [`proposals`]: commands that are waiting to be proposed or applied.
 //! - [`reads`]: reads that are waiting for confirmation that the state is fresh enough.
 //! - [`ranges`]: scans and watches, which share a budget in each event loop turn.
-//! - [`blocked`]: reads and writes that are waiting for a lock held by a cross-shard transaction.
+//! - [`blocked`]: reads, writes and steps that are waiting for a lock held by a cross-shard transaction.
 //! - [`cold`]: gets that are waiting for a disk fetch.
 //! - [`topic_waits`]: consumers and subscribers that are waiting for messages.
 //!
@@ -127,6 +127,7 @@ impl Requests {
     /// and probes that got no response.
     pub(crate) fn tick(&mut self, consensus: &Consensus, machine: &Machine, cx: &mut Context<'_>) {
         self.expire(cx);
+        self.blocked.queue.tick(cx);
         if !self.topic_waits.is_idle() {
             self.topic_waits.tick(machine, cx);
         }
@@ -166,10 +167,7 @@ impl Requests {
         let queued = self.proposals.take_queued();
         let mut requests: Vec<RequestId> =
             queued.into_iter().filter_map(|queued| queued.waiting.unanswered()).collect();
-        self.blocked.retain_writes(|waiting| {
-            requests.push(waiting.request);
-            false
-        });
+        requests.extend(self.blocked.queue.take_all());
 
         for waiter in std::mem::take(&mut self.reads.waiting) {
             match waiter {
@@ -204,10 +202,7 @@ impl Requests {
             rejected.extend(queued.waiting.unanswered());
             queued.waiting.answered
         });
-        self.blocked.retain_writes(|waiting| {
-            rejected.push(waiting.request);
-            false
-        });
+        rejected.extend(self.blocked.queue.take_all());
         self.ranges.requeue_quiet();
         self.retain_reads(|read| {
             rejected.push(read.request);
@@ -294,7 +289,7 @@ impl Requests {
                 waiting.answered = true;
             }
         }
-        self.blocked.retain_writes(|waiting| keep(waiting.deadline, waiting.request, Outcome::NotApplied));
+        self.blocked.queue.retain(|waiting| keep(waiting.deadline, waiting.request, Outcome::NotApplied));
         self.ranges.requeue_overdue(now);
         self.retain_reads(|read| keep(read.deadline, read.request, Outcome::NotApplied));
         self.durable_waits.retain(|wait| keep(wait.deadline, wait.request, Outcome::Unknown));

@@ -7,7 +7,7 @@ use crate::{
         codec::hex,
         command::{
             Transaction, decode_batch, encode_batch,
-            two_phase::{Prepare, Step, TransactionId},
+            two_phase::{OnConflict, Prepare, Step, TransactionId},
         },
         shard_map::{DroppedChild, Split},
         types::ShardId,
@@ -45,7 +45,7 @@ fn read_lock(sequence: u64) -> Command {
         digest: 2,
     };
     let part = Transaction { reads: vec![key(1)], ..Transaction::default() };
-    Command::Step(Box::new(Step::Prepare(Prepare { owner, part, read_bytes_max: 0, yields_to_writers: false })))
+    Command::Step(Box::new(Step::Prepare(Prepare { owner, part, read_bytes_max: 0, on_conflict: OnConflict::Refuse })))
 }
 
 /// Creates a parent shard in which key 0 has a value and key 1 is locked, both flushed to the key index.

@@ -7,7 +7,7 @@ use crate::model::{
     command::{
         Increment, Lifetime, Mutation, RejectedWrite, Transacted, Transaction, decode_batch, encode_batch,
         estimated_encoded_bytes,
-        two_phase::{AbortReason, Prepare, Resolve, Step, TransactionId},
+        two_phase::{AbortReason, OnConflict, Prepare, Resolve, Step, TransactionId},
     },
     counter::{Bounds, IncrementError},
     refusal::Refusal,
@@ -144,9 +144,9 @@ fn commands_match_golden_bytes() {
 #[test]
 fn a_prepare_with_bounds_needs_level_6_whether_or_not_it_yields() {
     let Command::Transact(part) = sale(at_least_zero(), Lifetime::Forever, None) else { unreachable!() };
-    for yields_to_writers in [false, true] {
+    for on_conflict in [OnConflict::Refuse, OnConflict::Yield] {
         let owner = TransactionId::of(&part, stamp(1));
-        let prepare = Prepare { owner, part: (*part).clone(), read_bytes_max: 0, yields_to_writers };
+        let prepare = Prepare { owner, part: (*part).clone(), read_bytes_max: 0, on_conflict };
         assert_eq!(Step::Prepare(prepare).level(), Level(6));
     }
 }

@@ -8,7 +8,7 @@ use crate::model::{
     backup::{BackupNotes, NotesUpdate, Restore},
     command::{
         ClusterCommand, Lifetime, Mutation, Transaction,
-        two_phase::{Prepare, Step, TransactionId},
+        two_phase::{OnConflict, Prepare, Step, TransactionId},
     },
     level::Level,
     types::Generation,
@@ -38,7 +38,7 @@ fn writes_of_clients() -> [Command; 3] {
         user: UserId::NOBODY,
         digest: 2,
     };
-    let prepare = Prepare { owner, part: putting("client"), read_bytes_max: 0, yields_to_writers: false };
+    let prepare = Prepare { owner, part: putting("client"), read_bytes_max: 0, on_conflict: OnConflict::Refuse };
     [
         Command::Write(Write { key: key(0), action, condition, return_previous: false, session: None }),
         Command::Transact(Box::new(putting("client"))),

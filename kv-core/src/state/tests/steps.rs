@@ -9,8 +9,8 @@ use crate::{
         command::{
             Mutation, Transaction, decode_batch, encode_batch,
             two_phase::{
-                AbortReason, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
-                TransactionId,
+                AbortReason, Decide, Decision, GrantedLock, LockId, OnConflict, Prepare, Resolution, Resolve, Step,
+                StepAnswer, TransactionId,
             },
         },
         types::{Ttl, VALUE_BYTES_MAX},
@@ -58,7 +58,7 @@ fn lock_bytes_are_limited_and_freed_on_release() {
             owner: owner(number),
             part: putting(number, VALUE_BYTES_MAX),
             read_bytes_max: 0,
-            yields_to_writers: false,
+            on_conflict: OnConflict::Refuse,
         })
     };
     let granted = (1..100).map_while(|number| match run(&mut replica, prepare(number)) {
@@ -75,7 +75,7 @@ fn lock_bytes_are_limited_and_freed_on_release() {
         owner: owner(101),
         part,
         read_bytes_max: VALUE_BYTES_MAX - 1,
-        yields_to_writers: false,
+        on_conflict: OnConflict::Refuse,
     });
     assert_eq!(run(&mut replica, reading), StepAnswer::NotGranted(AbortReason::TooLarge));
     assert_eq!(replica.state.lock_of(&name(1)), None);
@@ -83,7 +83,7 @@ fn lock_bytes_are_limited_and_freed_on_release() {
 
 fn reading(sequence: usize, number: usize) -> Step {
     let part = Transaction { reads: vec![name(number)], ..Transaction::default() };
-    Step::Prepare(Prepare { owner: owner(sequence), part, read_bytes_max: 100, yields_to_writers: true })
+    Step::Prepare(Prepare { owner: owner(sequence), part, read_bytes_max: 100, on_conflict: OnConflict::Yield })
 }
 
 fn granted(answer: StepAnswer) -> Option<LockId> {
@@ -123,7 +123,7 @@ fn the_limit_on_lock_bytes_bounds_the_readers_of_a_key() {
             owner: owner(sequence),
             part: part.clone(),
             read_bytes_max: 0,
-            yields_to_writers: true,
+            on_conflict: OnConflict::Yield,
         })
     };
     let locks: Vec<_> = (1..).map_while(|sequence| granted(run(&mut replica, prepare(sequence)))).collect();
@@ -213,7 +213,7 @@ fn stored_records_match_golden_bytes() {
                 owner: owner(3),
                 part: putting(7, 1),
                 read_bytes_max: 9,
-                yields_to_writers: false,
+                on_conflict: OnConflict::Refuse,
             }),
             format!("01{owned}{part}09"),
         ),

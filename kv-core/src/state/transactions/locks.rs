@@ -234,14 +234,14 @@ impl Locks {
 
     /// Iterates over the locks that conflict with an access to `key`. An exclusive access conflicts with every lock,
     /// and any other access only with a write lock.
-    pub(super) fn conflicting(&self, key: &Key, is_exclusive: bool) -> impl Iterator<Item = &KeyLock> + use<'_> {
+    pub(crate) fn conflicting(&self, key: &Key, is_exclusive: bool) -> impl Iterator<Item = &KeyLock> + use<'_> {
         let first = self.by_key.get(key.as_bytes()).filter(|lock| is_exclusive || lock.intent != Intent::Keep);
         let additional = self.additional.get(key.as_bytes()).filter(|_| is_exclusive);
         first.into_iter().chain(additional.into_iter().flat_map(BTreeMap::values))
     }
 
     /// Iterates over the locks that `owner` holds on the key `name`. There is at most one, unless the state is corrupt.
-    pub(super) fn held_by(&self, name: &Bytes, owner: &TransactionId) -> impl Iterator<Item = &KeyLock> + use<'_> {
+    pub(crate) fn held_by(&self, name: &Bytes, owner: &TransactionId) -> impl Iterator<Item = &KeyLock> + use<'_> {
         let first = self.by_key.get(name).filter(|lock| lock.owner == *owner);
         first.into_iter().chain(self.additional.get(name).and_then(|readers| readers.get(owner)))
     }

@@ -59,6 +59,8 @@ impl Participant<'_> {
         let mut changes = Vec::new();
         let answer = match step {
             Step::Prepare(prepare) => self.prepare(prepare)?,
+            // No leader proposes this step.
+            Step::AwaitTurn(_) => StepAnswer::Done,
             Step::Decide(decide) => {
                 let decision = self.decide(at, decide, &mut changes)?;
                 self.answer(decision, decide.transaction.position(), decide.granted.iter().map(GrantedLock::id))
@@ -90,7 +92,7 @@ impl Participant<'_> {
         let Prepare { owner, part, read_bytes_max, .. } = prepare;
         let keys: BTreeSet<&Key> = part.keys().collect();
 
-        // A `Prepare` never waits for a lock, so transactions cannot deadlock: the later one aborts.
+        // A `Prepare` that waits does so at the leader, before it is proposed. Here it can only fail.
         let level = self.writer.header.level;
         let is_taken = part.accesses().any(|(key, access)| {
             self.locks.conflicting(key, access.is_exclusive(level)).any(|lock| lock.owner != *owner)

@@ -5,9 +5,10 @@ use kv_core::command::{Increment, counter::Bounds};
 use kv_core::{
     command::{
         Lifetime, Mutation, Transaction,
+        transaction::Access,
         two_phase::{
-            AbortReason, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
-            StepFailure, TransactionId,
+            AbortReason, AwaitTurn, Decide, Decision, GrantedLock, LockId, OnConflict, Prepare, Resolution, Resolve,
+            Step, StepAnswer, StepFailure, TransactionId,
         },
     },
     error::ErrorKind,
@@ -42,10 +43,17 @@ pub(super) fn step(random: &mut Rng) -> Step {
     };
     let bytes = random.usize(..1 << 21);
 
-    match random.u32(..5) {
-        0 => {
-            Step::Prepare(Prepare { owner, part: transaction, read_bytes_max: bytes, yields_to_writers: random.bool() })
-        }
+    match random.u32(..6) {
+        5 => Step::AwaitTurn(AwaitTurn {
+            owner,
+            keys: some(random, |random| (key(random), if random.bool() { Access::Read } else { Access::Write })),
+        }),
+        0 => Step::Prepare(Prepare {
+            owner,
+            part: transaction,
+            read_bytes_max: bytes,
+            on_conflict: random.choice([OnConflict::Refuse, OnConflict::Yield, OnConflict::Wait]).unwrap(),
+        }),
         1 => Step::Decide(Decide { stamp: owner.stamp(), transaction, bytes, granted: some(random, granted) }),
         2 => Step::Resolve(Resolve {
             owner,
@@ -59,8 +67,9 @@ pub(super) fn step(random: &mut Rng) -> Step {
 }
 
 pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
-    let decision = match random.u32(..8) {
-        7 => return Ok(StepAnswer::YieldToWriters(key(random), random.u64(..))),
+    let decision = match random.u32(..9) {
+        8 => return Ok(StepAnswer::Queued),
+        7 => return Ok(StepAnswer::Contended(key(random))),
         0 => return Ok(StepAnswer::Granted(some(random, granted))),
         1 => return Ok(StepAnswer::NotGranted(not_done(random))),
         2 => return Ok(StepAnswer::Done),

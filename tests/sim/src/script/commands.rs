@@ -48,7 +48,7 @@ use kv_core::{
     backup::{BackupNotes, BackupRequest, NotesUpdate, Restore},
     command::{
         Action, ClusterCommand, Condition, Lifetime, Mutation, SessionStamp, Transaction, Write,
-        two_phase::{LockId, Prepare, Resolution, Step, TransactionId},
+        two_phase::{LockId, OnConflict, Prepare, Resolution, Step, TransactionId},
     },
     io::{Answer, Consistency, Input, Operation, SnapshotRequest},
     level::Level,
@@ -236,7 +236,10 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
                 NotesUpdate { notes: BackupNotes { restore, ..BackupNotes::default() }, ..NotesUpdate::default() };
             Operation::Backup(Box::new(BackupRequest::Note(note)))
         }
-        "prepare" => prepare(what, parse("owner").ok_or("it is prepare N key[=value] owner=N")??)?,
+        "prepare" => {
+            let owner = parse("owner").ok_or("it is prepare N key[=value] owner=N [wait]")??;
+            prepare(what, owner, if options.contains(&"wait") { OnConflict::Wait } else { OnConflict::Refuse })?
+        }
         "finish" => {
             let revision = Revision(parse("revision").ok_or("it is finish N key revision=N")??);
             let lock = LockId { position: ring::position(what.as_bytes()), revision };
@@ -256,7 +259,7 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
 
 /// Builds the `Prepare` step of the transaction with the sequence number `owner`. `what` is `key` for a read, or
 /// `key=value` for a put.
-fn prepare(what: &str, owner: u64) -> Result<Operation, String> {
+fn prepare(what: &str, owner: u64, on_conflict: OnConflict) -> Result<Operation, String> {
     let mut part = Transaction::default();
     match what.split_once('=') {
         Some((name, value)) => {
@@ -267,7 +270,7 @@ fn prepare(what: &str, owner: u64) -> Result<Operation, String> {
     let stamp =
         SessionStamp { session: SessionId(1), sequence: Sequence(owner), floor: Sequence(0), user: UserId::NOBODY };
     let owner = TransactionId::of(&part, stamp);
-    let prepare = Prepare { owner, part, read_bytes_max: 1_024, yields_to_writers: true };
+    let prepare = Prepare { owner, part, read_bytes_max: 1_024, on_conflict };
     Ok(Operation::Step(Box::new(Step::Prepare(prepare))))
 }
 

@@ -342,7 +342,7 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
                 let revisions: Vec<_> = granted.iter().map(|lock| lock.revision.to_string()).collect();
                 format!("locked at revision {}", revisions.join(", "))
             }
-            StepAnswer::YieldToWriters(key, _) => format!("{} is reserved for writers", key.as_bytes().escape_ascii()),
+            StepAnswer::Contended(key) => format!("{} is contended", key.as_bytes().escape_ascii()),
             other => format!("{other:?}"),
         },
         Ok(Answer::Backup(answer)) => format!("{answer:?}"),

@@ -38,7 +38,7 @@ const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const IMMEDIATE_RETRIES: u32 = 2;
 
 /// Number of losses that the readers of a key may cause before its writer gets through. Up to this number, a queue's
-/// backoff stays short, so that the retry arrives while the shard still reserves the key for the writer.
+/// backoff stays short, so that the retry arrives while its coordinator still treats the key as hot, and waits in line.
 const READER_ABORTS_MAX: u32 = 2;
 
 /// A closure counts as slow if it takes longer than this many commits.

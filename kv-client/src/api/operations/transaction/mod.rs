@@ -19,7 +19,6 @@ use bytes::Bytes;
 use kv_core::{
     command::{self, Mutation, Transacted},
     error::Error as CoreError,
-    ring,
     topic::TopicResult,
     types::Key,
 };
@@ -55,15 +54,13 @@ use crate::{
 /// partition, that partition's shard is the primary. Otherwise it is the shard of the first increment, write,
 /// requirement or read, in that order of preference.
 ///
-/// When transactions contend for a key:
-///
-/// * A write that is waiting for the key's lock has priority over later transactions with a different primary shard.
-/// * Once readers of a key have blocked a writer, new readers wait until it has written, or for up to half a second.
-/// * Releasing the lock of an abandoned transaction takes two fsyncs.
+/// Transactions that conflict wait in line for their keys, in order of arrival and until their deadline. The order in
+/// which a transaction names its keys doesn't matter. Below cluster feature level 7, they abort each other instead, and
+/// are retried after a backoff.
 ///
 /// A transaction's locks also affect other requests:
 ///
-/// * A write waits for the lock, unless it is part of another cross-shard transaction, which is aborted instead.
+/// * A write waits for the lock, in the same line as other transactions.
 /// * A get, a scan or a new watch waits only if the transaction is going to write one of the requested keys. Stale
 ///   reads never wait.
 /// * Async writes are as slow as sync writes while a transaction is acquiring locks in their shard, because a pending
@@ -304,32 +301,8 @@ impl Transaction {
         steps.requirements.iter().filter(is_changed).map(|(key, _)| key.as_bytes().clone()).collect()
     }
 
-    /// Returns the keys that the transaction puts or deletes outside its primary shard. It has to lock these keys
-    /// exclusively, so concurrent transactions that write one of them abort each other.
-    fn locked_write_keys<Shard: PartialEq>(&self, shard_of: impl Fn(&Key) -> Shard) -> Vec<Bytes> {
-        let Some(primary) = self.steps.written_keys().next().map(&shard_of) else { return Vec::new() };
-        let keys = self.steps.mutations.iter().map(|write| &write.key);
-        keys.filter(|key| shard_of(key) != primary).map(|key| key.as_bytes().clone()).collect()
-    }
-
-    /// Returns the keys for which the transaction queues if it is going to be resent unchanged. There are none if it
-    /// changes a key whose revision it requires, because that revision would be out of date after the wait.
-    fn resend_queue_keys(&self, backend: &Backend) -> Vec<Bytes> {
-        let Some(connected) = backend.found() else { return Vec::new() };
-        if !self.steps.is_spread() || !self.read_modify_write_keys().is_empty() {
-            return Vec::new();
-        }
-        let router = connected.cluster.routing.router();
-        self.locked_write_keys(|key| Some(router.checked_map()?.row_at(ring::position(key.as_bytes()))?.shard))
-    }
-
     /// Commits the transaction, and resends it unchanged whenever the cluster aborts it.
     async fn run(&self, backend: &Backend, contender: &mut Contender<'_>) -> Result<Committed> {
-        let keys = self.resend_queue_keys(backend);
-        if let Some(delay) = contender.before_write(&keys) {
-            contender.wait(delay).await?;
-        }
-
         loop {
             match self.attempt(backend, contender).await? {
                 // The shard no longer has the read results. A read-only transaction has no effect, so just run it
@@ -337,7 +310,7 @@ impl Transaction {
                 Some(Committed { reads: None, .. }) if self.is_read_only() => {}
                 Some(committed) => return Ok(committed),
                 None => {
-                    let delay = contender.after_abort(&keys);
+                    let delay = contender.after_abort(&[]);
                     contender.wait(delay).await?;
                 }
             }
@@ -498,15 +471,6 @@ impl IntoFuture for Transact {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_puts_and_deletes_outside_the_primary_shard_count_as_locked_writes() {
-        let locked = |transaction: Transaction| transaction.locked_write_keys(|key| key.as_bytes()[0]);
-        let writes = Transaction::new().put("a1", "").put("a2", "").put("b1", "").delete("c1").get("d1");
-        assert_eq!(locked(writes.clone()), ["b1", "c1"]);
-        assert_eq!(locked(writes.increment("b2", 1).increment("e1", 1)), ["a1", "a2", "c1"]);
-        assert!(locked(Transaction::new().get("a1").get("b1")).is_empty());
-    }
 
     #[tokio::test]
     async fn requirements_are_checked_again_unless_the_primary_shard_rejected_the_write() {

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    AbortReason, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer, StepFailure,
-    TransactionId,
+    AbortReason, AwaitTurn, Decide, Decision, GrantedLock, LockId, OnConflict, Prepare, Resolution, Resolve, Step,
+    StepAnswer, StepFailure, TransactionId,
 };
 use crate::model::{
     codec::{CodecError, Decoded, Reader, put_bytes, put_list, put_option, put_u8, put_u64, put_varint},
@@ -13,7 +13,7 @@ use crate::model::{
     refusal::Refusal,
     topic::TopicResult,
     transaction::{
-        TRANSACTION_BYTES_MAX, decode_list,
+        Access, TRANSACTION_BYTES_MAX, decode_list,
         fields::{decode_key, decode_stamp, decode_value, encode_stamp},
     },
     types::{Entry, NodeId, Position, Revision, Sequence, SessionId, UserId},
@@ -23,11 +23,25 @@ impl Step {
     /// Appends the encoded step to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Prepare(Prepare { owner, part, read_bytes_max, yields_to_writers }) => {
-                put_u8(out, if *yields_to_writers { 6 } else { 1 });
+            Self::Prepare(Prepare { owner, part, read_bytes_max, on_conflict }) => {
+                let tag = match on_conflict {
+                    OnConflict::Refuse => 1,
+                    OnConflict::Yield => 6,
+                    OnConflict::Wait => 7,
+                };
+                put_u8(out, tag);
                 owner.encode(out);
                 part.encode_steps(out);
                 put_varint(out, *read_bytes_max as u64);
+            }
+
+            Self::AwaitTurn(AwaitTurn { owner, keys }) => {
+                put_u8(out, 8);
+                owner.encode(out);
+                put_list(out, keys, |out, (key, access)| {
+                    put_bytes(out, key.as_bytes());
+                    put_u8(out, u8::from(*access == Access::Write));
+                });
             }
 
             Self::Decide(Decide { stamp, transaction, bytes, granted }) => {
@@ -72,8 +86,12 @@ impl Step {
     /// Fails if the bytes are not a valid step.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
-            tag @ (1 | 6) => Self::Prepare(Prepare {
-                yields_to_writers: tag == 6,
+            tag @ (1 | 6 | 7) => Self::Prepare(Prepare {
+                on_conflict: match tag {
+                    1 => OnConflict::Refuse,
+                    6 => OnConflict::Yield,
+                    _ => OnConflict::Wait,
+                },
                 owner: TransactionId::decode(reader)?,
                 part: Transaction::decode_steps(reader)?,
                 read_bytes_max: decode_bounded_size(reader)?,
@@ -92,6 +110,12 @@ impl Step {
             }),
             4 => Self::Finish(decode_list(reader, |reader| Ok((lock(reader)?, Resolution::of(reader.bool()?))))?),
             5 => Self::Forget(decode_list(reader, |reader| Ok((Position(reader.u64()?), lock(reader)?)))?),
+            8 => Self::AwaitTurn(AwaitTurn {
+                owner: TransactionId::decode(reader)?,
+                keys: decode_list(reader, |reader| {
+                    Ok((decode_key(reader)?, if reader.bool()? { Access::Write } else { Access::Read }))
+                })?,
+            }),
             _ => return Err(CodecError("a known step")),
         })
     }
@@ -143,11 +167,13 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
             put_list(out, listed, put_lock);
         }
         Ok(StepAnswer::Done) => put_u8(out, 4),
-        Ok(StepAnswer::YieldToWriters(key, micros)) => {
+        Ok(StepAnswer::Contended(key)) => {
             put_u8(out, 5);
             put_bytes(out, key.as_bytes());
-            put_varint(out, *micros);
+            // Release 0.1.8 expects a time for which to hold back the readers of the key.
+            put_varint(out, 0);
         }
+        Ok(StepAnswer::Queued) => put_u8(out, 6),
     }
 
     bytes.into()
@@ -170,7 +196,12 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
         2 => Ok(StepAnswer::NotGranted(abort_reason(&mut reader)?)),
         3 => Ok(StepAnswer::Decided(decision(&mut reader)?, decode_list(&mut reader, lock)?)),
         4 => Ok(StepAnswer::Done),
-        5 => Ok(StepAnswer::YieldToWriters(decode_key(&mut reader)?, reader.varint()?)),
+        5 => {
+            let key = decode_key(&mut reader)?;
+            let _hold_micros = reader.varint()?;
+            Ok(StepAnswer::Contended(key))
+        }
+        6 => Ok(StepAnswer::Queued),
         _ => return Err(CodecError("a known answer to a step")),
     };
     reader.finish().map(|()| result)

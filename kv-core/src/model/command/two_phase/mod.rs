@@ -16,6 +16,9 @@
 //! From level 6, transactions that only read a key share it. Each takes its own lock, and `Decide` ignores read locks on
 //! the keys that it only reads. A put, delete or increment conflicts with every lock, even if it would change nothing.
 //!
+//! A `Prepare` may [wait](OnConflict::Wait) at its shard's leader before it is proposed, and [`AwaitTurn`] does the same
+//! for the keys in the primary shard. To the shards' states, such a wait is just a delayed message.
+//!
 //! `Decide` and `Resolve` go through the same Raft log, so whichever is applied first wins, and the other returns the
 //! winner's outcome. A transaction is *undecided* while the primary shard knows its session, its sequence number is not
 //! below the session's floor, and the session has no outcome for it.
@@ -43,6 +46,7 @@ use crate::model::{
     refusal::Refusal,
     ring,
     topic::TopicResult,
+    transaction::Access,
     types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, UserId, Value},
 };
 
@@ -51,6 +55,8 @@ use crate::model::{
 pub enum Step {
     /// Locks the transaction's keys in a shard other than the primary shard.
     Prepare(Prepare),
+    /// Waits in the primary shard's lock queue. Unlike the other steps, the leader answers it without a log entry.
+    AwaitTurn(AwaitTurn),
     /// Commits the transaction in its primary shard.
     Decide(Decide),
     /// Aborts the transaction in its primary shard, unless it is already decided.
@@ -115,10 +121,33 @@ pub struct Prepare {
     pub part: Transaction,
     /// Maximum total size of the values that the transaction may read in this shard, in bytes.
     pub read_bytes_max: usize,
-    /// Whether the leader refuses this step if a key that it only reads is reserved for writers. Below level 6, only
-    /// read-only transactions set this flag. From then on all do, unless readers have blocked one of their own writes.
-    /// The state machine ignores the flag. Requires cluster feature level 3.
-    pub yields_to_writers: bool,
+    /// What the leader does if a key is locked, or if other requests are waiting for it. The state machine ignores this.
+    pub on_conflict: OnConflict,
+}
+
+/// What a shard's leader does with a [`Prepare`] that conflicts with a lock or with a waiting request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnConflict {
+    /// The step fails with [`StepAnswer::Contended`].
+    Refuse,
+    /// Treated like `Refuse`. Release 0.1.8 sends and logs this flag, and it affects the format of a log entry.
+    Yield,
+    /// The step waits in the shard's lock queue. To rule out deadlocks, its transaction must hold nothing in this shard
+    /// or in one at a higher ring position. Requires cluster feature level 7.
+    Wait,
+}
+
+/// The arguments of [`Step::AwaitTurn`], the step that asks for a transaction's *turn* in its primary shard.
+///
+/// A turn is granted once no conflicting lock is held or queued ahead of it. The leader then keeps other transactions
+/// from locking the keys until the `Decide` or `Resolve` arrives. Turns don't conflict with each other, because each
+/// `Decide` is atomic. A turn exists only in the leader's memory, so `Decide` still checks for locks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AwaitTurn {
+    /// The id of the transaction that waits.
+    pub owner: TransactionId,
+    /// The transaction's keys in the primary shard, each listed once.
+    pub keys: Vec<(Key, Access)>,
 }
 
 /// The arguments of [`Step::Decide`], the two-phase commit step that commits a transaction.
@@ -212,14 +241,16 @@ pub enum StepAnswer {
     /// The `Prepare` step of a two-phase commit failed and locked nothing. If a precondition failed, the reason gives
     /// its index among the preconditions that were sent to this shard.
     NotGranted(AbortReason),
-    /// A `Prepare` step locked nothing, and the given key is reserved for writers. If the step only reads the key, it
-    /// was refused so that the writers can go first, and should not be retried for the given number of microseconds. If
-    /// it writes the key, readers blocked it, and the reservation is for its retry. Only a leader creates this response.
-    YieldToWriters(Key, u64),
+    /// A `Prepare` or `AwaitTurn` step got nothing, because other requests hold the given key or are waiting for it. Only
+    /// a leader creates this response.
+    Contended(Key),
+    /// A waiting step is still in the lock queue, and keeps its place if it is resent immediately. Only a leader creates
+    /// this response.
+    Queued,
     /// The transaction's final decision, in response to a commit (`Decide`) or abort (`Resolve`) step. Also lists which
     /// of the request's locks are committed.
     Decided(Decision, Vec<LockId>),
-    /// Acknowledges a cleanup step of a two-phase commit (`Finish` or `Forget`).
+    /// Grants a turn, or acknowledges a cleanup step of a two-phase commit (`Finish` or `Forget`).
     Done,
 }
 
@@ -341,8 +372,8 @@ impl StepAnswer {
                     + 18 * listed.len()
             }
             Self::Decided(_, listed) => 18 * listed.len(),
-            Self::YieldToWriters(key, _) => 16 + key.as_bytes().len(),
-            Self::NotGranted(_) | Self::Done => 0,
+            Self::Contended(key) => 16 + key.as_bytes().len(),
+            Self::NotGranted(_) | Self::Queued | Self::Done => 0,
         }
     }
 }
@@ -354,7 +385,7 @@ impl Step {
         match self {
             Self::Prepare(prepare) => prepare.part.keys().map(|key| ring::position(key.as_bytes())).collect(),
             Self::Decide(decide) => [decide.transaction.position()].into(),
-            Self::Resolve(resolve) => [resolve.owner.primary].into(),
+            Self::AwaitTurn(AwaitTurn { owner, .. }) | Self::Resolve(Resolve { owner, .. }) => [owner.primary].into(),
             Self::Finish(locks) => locks.iter().map(|(lock, _)| lock.position).collect(),
             Self::Forget(locks) => locks.iter().map(|(primary, _)| *primary).collect(),
         }
@@ -374,8 +405,11 @@ impl Step {
 
     fn part(&self, has: impl Fn(Position) -> bool) -> Self {
         match self {
-            Self::Prepare(prepare) => Self::Prepare(Prepare { part: prepare.part.part(has), ..*prepare }),
-            Self::Decide(_) | Self::Resolve(_) => self.clone(),
+            // The parts are sent concurrently, so one that waited could do so while a higher one holds its locks.
+            Self::Prepare(prepare) => {
+                Self::Prepare(Prepare { part: prepare.part.part(has), on_conflict: OnConflict::Refuse, ..*prepare })
+            }
+            Self::AwaitTurn(_) | Self::Decide(_) | Self::Resolve(_) => self.clone(),
             Self::Finish(locks) => Self::Finish(locks.iter().filter(|(lock, _)| has(lock.position)).copied().collect()),
             Self::Forget(locks) => Self::Forget(locks.iter().filter(|(primary, _)| has(*primary)).copied().collect()),
         }
@@ -389,7 +423,7 @@ impl Step {
             Self::Prepare(Prepare { part: transaction, .. }) | Self::Decide(Decide { transaction, .. }) => {
                 Some(transaction)
             }
-            Self::Resolve(_) | Self::Finish(_) | Self::Forget(_) => None,
+            Self::AwaitTurn(_) | Self::Resolve(_) | Self::Finish(_) | Self::Forget(_) => None,
         }
     }
 
@@ -400,15 +434,25 @@ impl Step {
         match self {
             Self::Decide(decide) => Some(decide.stamp),
             Self::Resolve(resolve) => Some(resolve.stamp()),
-            Self::Prepare(_) | Self::Finish(_) | Self::Forget(_) => None,
+            Self::Prepare(_) | Self::AwaitTurn(_) | Self::Finish(_) | Self::Forget(_) => None,
         }
+    }
+
+    /// Returns whether this step may wait in its shard's lock queue.
+    #[must_use]
+    pub fn may_wait(&self) -> bool {
+        matches!(self, Self::AwaitTurn(_) | Self::Prepare(Prepare { on_conflict: OnConflict::Wait, .. }))
     }
 
     /// Returns the feature level that this step requires.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            Self::Prepare(Prepare { yields_to_writers: true, part, .. }) => part.level().max(Level::READ_ONLY_PREPARES),
+            Self::Prepare(Prepare { on_conflict: OnConflict::Wait, part, .. }) => part.level().max(Level::LOCK_QUEUES),
+            Self::AwaitTurn(_) => Level::LOCK_QUEUES,
+            Self::Prepare(Prepare { on_conflict: OnConflict::Yield, part, .. }) => {
+                part.level().max(Level::READ_ONLY_PREPARES)
+            }
             Self::Resolve(Resolve { reason: AbortReason::Rejected(_), .. }) => RejectedWrite::LEVEL,
             step => step.transaction().map_or(Level::MEMBERS, Transaction::level),
         }
@@ -422,7 +466,7 @@ impl Step {
         match self {
             Self::Decide(decide) => decide.transaction.needs_time(),
             Self::Finish(locks) => locks.iter().any(|(_, resolution)| *resolution == Resolution::Commit),
-            Self::Prepare(_) | Self::Resolve(_) | Self::Forget(_) => false,
+            Self::Prepare(_) | Self::AwaitTurn(_) | Self::Resolve(_) | Self::Forget(_) => false,
         }
     }
 
@@ -432,6 +476,7 @@ impl Step {
         let keys = self.transaction().map_or(0, Transaction::estimated_encoded_bytes);
         let locks = match self {
             Self::Prepare(_) => 0,
+            Self::AwaitTurn(turn) => turn.keys.iter().map(|(key, _)| 16 + key.as_bytes().len()).sum(),
             Self::Decide(decide) => decide.granted.iter().map(|granted| 32 + granted.bytes()).sum(),
             Self::Resolve(resolve) => 18 * resolve.locks.len(),
             Self::Finish(locks) => 19 * locks.len(),

@@ -16,7 +16,7 @@ use crate::{
         level::Level,
         shard_map::CheckedMap,
         transaction::TRANSACTION_BYTES_MAX,
-        types::{Key, LogTime, META_SHARD, NodeId, Time},
+        types::{Key, LogTime, META_SHARD, NodeId},
     },
     replica::{
         consensus::Consensus,
@@ -107,7 +107,7 @@ impl Requests {
                 self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
             }
             Operation::AwaitMessages(wait) => self.topic_waits.queue(id, deadline, *wait, cx),
-            Operation::Step(step) => self.queue_step(waiting, step, machine, cx),
+            Operation::Step(step) => self.blocked.admit_step(waiting, step, &mut self.proposals, cx),
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
                 self.proposals.queue(QueuedCommand { waiting, command: Command::Write(write), durability });
@@ -289,16 +289,6 @@ impl Requests {
         self.blocked.overdue.update(due, now);
     }
 
-    /// Records that another shard reserved `key` for a transaction whose primary shard is this one.
-    pub(crate) fn record_foreign_reservation(&mut self, key: &Key, steady: Time) {
-        self.blocked.record_foreign_reservation(key, steady);
-    }
-
-    /// Returns whether a key is reserved for `transaction`, whose primary shard is this one.
-    pub(crate) fn has_reservation(&self, transaction: &Transaction, steady: Time) -> bool {
-        self.blocked.has_reservation(transaction, steady)
-    }
-
     /// Queues a key expiry command, regardless of how many commands are pending.
     pub(crate) fn queue_expiry(&mut self, command: Command) {
         self.proposals.queue(QueuedCommand::internal(command));
@@ -400,16 +390,6 @@ impl Requests {
             None => return Err(Error::overloaded("the shard's leadership is being transferred", RETRY_SOON_MS)),
         }
         check_extended(machine, step.level().max(cx.settings.level_min()), step.needs_time(), consensus)
-    }
-
-    /// Queues a two-phase commit step, or rejects it if it would lock a key that is reserved for other requests.
-    fn queue_step(&mut self, waiting: CommandWaiter, step: Box<Step>, machine: &Machine, cx: &mut Context<'_>) {
-        if let (Step::Prepare(prepare), Some(state)) = (&*step, machine.state())
-            && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
-        {
-            return cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(refusal))));
-        }
-        self.proposals.queue(QueuedCommand { waiting, command: Command::Step(step), durability: Durability::Sync });
     }
 
     /// Checks whether a client session can be opened. If `key` is given and a shard split is pending, the request is

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     model::{
-        command::{Command, encode_commands, estimated_encoded_bytes},
+        command::{Command, encode_commands, estimated_encoded_bytes, two_phase::Step},
         error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         level::Level,
         types::{Generation, LogIndex, Token},
@@ -161,6 +161,7 @@ impl Proposals {
         let term = consensus.term();
         let mut totals = EntryTotals { stamps: Vec::with_capacity(group.len()), ..EntryTotals::default() };
         let mut kept = Vec::with_capacity(group.len());
+        let mut lock_steps = Vec::new();
 
         // Add each command to the totals before checking the next one, because it may prevent a later command from
         // being acknowledged early.
@@ -176,6 +177,11 @@ impl Proposals {
             }
             self.add(index, &command, early.then_some(cx.now), &mut totals);
             kept.push(waiting);
+            if let Command::Step(step) = command
+                && matches!(*step, Step::Prepare(_) | Step::Finish(_))
+            {
+                lock_steps.push(*step);
+            }
         }
 
         assert!(
@@ -188,7 +194,7 @@ impl Proposals {
         );
 
         self.count += kept.len();
-        self.proposed.insert(index, ProposedEntry { term, waiting: kept, totals });
+        self.proposed.insert(index, ProposedEntry { term, waiting: kept, lock_steps, totals });
     }
 
     /// Returns whether an async write can be acknowledged before its entry commits. The write must be certain to

@@ -76,6 +76,8 @@ impl QueuedCommand {
 pub(super) struct ProposedEntry {
     pub(super) term: Term,
     pub(super) waiting: Vec<CommandWaiter>,
+    /// The entry's `Prepare` and `Finish` steps, from which the lock queue predicts the shard's locks.
+    lock_steps: Vec<Step>,
     /// This entry's contribution to the counters that `Proposals` keeps over all unapplied entries. It is subtracted
     /// when the entry is applied.
     totals: EntryTotals,
@@ -186,6 +188,16 @@ impl Proposals {
     /// applied, in which case a second mark would be redundant.
     pub(super) fn has_mark(&self) -> bool {
         self.marks > 0 || self.queued.iter().any(|queued| queued.command == Command::Mark)
+    }
+
+    /// Iterates over two-phase commit steps that are waiting to be proposed or applied. These include all that take or
+    /// release locks.
+    pub(super) fn unapplied_steps(&self) -> impl Iterator<Item = &Step> {
+        let queued = self.queued.iter().filter_map(|queued| match &queued.command {
+            Command::Step(step) => Some(&**step),
+            _ => None,
+        });
+        self.proposed.values().flat_map(|entry| &entry.lock_steps).chain(queued)
     }
 
     /// Returns whether any commands are waiting to be proposed.

@@ -54,7 +54,9 @@ impl Shape {
             match key_use {
                 KeyUse::Read => transaction.reads.push(key),
                 KeyUse::Put | KeyUse::Swap => transaction.mutations.push(Mutation { key, put: put.clone() }),
-                KeyUse::Increment => transaction.increments.push(Increment { key, by: 1, bounds: Bounds::NONE }),
+                KeyUse::Increment => {
+                    transaction.increments.push(Increment { key, by: 1, bounds: Bounds::NONE, ttl: None })
+                }
             }
         }
         transaction.reads.push(key(self.tag, FIRST_UNWRITTEN + world.data.last as usize));

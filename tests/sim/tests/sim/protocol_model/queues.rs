@@ -237,7 +237,7 @@ const RING: [Transaction; TRANSACTIONS] = [
 
 #[test]
 fn waiting_transactions_never_deadlock_whichever_keys_are_hot() {
-    assert_eq!([MIXED, RING].map(|transactions| Model { transactions, fault: None }.search()), [Ok(0), Ok(0)]);
+    assert_eq!([MIXED, RING].map(|transactions| Model { transactions, fault: None }.search()), [Ok(6_225), Ok(2_403)]);
 }
 
 #[test]

@@ -35,6 +35,7 @@ impl Shard {
         let first_effect = self.effects.len();
         let answer = match step {
             Step::Prepare(prepare) => self.prepare(prepare),
+            Step::AwaitTurn(_) => StepAnswer::Done,
             Step::Decide(decide) => {
                 let outcome = self.decide(at, decide);
                 self.decision_answer(

@@ -61,6 +61,8 @@ const SCENARIOS: &[Scenario] = &[
     ("a transaction reads the keys of busy writers", shared_locks::three_shards, shared_locks::busy_writers),
     ("many callers repeat a random shape of transaction", lock_queues::four_shards, lock_queues::random_shape),
     ("a transaction locks the counter of a flash sale", lock_queues::slow_syncs, lock_queues::flash_sale),
+    ("the coordinators of waiting transactions are gone", lock_queues::four_shards, lock_queues::abandoned_waiters),
+    ("more callers write a key than it can serve", lock_queues::slow_syncs, lock_queues::overloaded_key),
 ];
 
 /// Number of scenarios that check latency and resource limits. Any range of this many consecutive seeds runs each

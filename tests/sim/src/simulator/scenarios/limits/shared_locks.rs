@@ -78,7 +78,7 @@ impl Callers {
     fn start(stage: &mut ScenarioDriver, load: Load) -> Result<Self, &'static str> {
         let tags = tags(stage.world)?;
         stage.until("both shards share read locks", |world| {
-            tags.iter().all(|(shard, _)| world.observer.level(*shard) >= Some(Level::SHARED_LOCKS))
+            tags.iter().all(|(shard, _)| world.observer.level(*shard) >= Some(Level::LOCK_QUEUES))
         })?;
         // Stop the random workload, so that all open calls belong to this scenario.
         stage.world.closing = true;

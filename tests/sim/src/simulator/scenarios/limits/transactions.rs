@@ -106,7 +106,7 @@ pub(super) fn tag_of(world: &World, shard: ShardId) -> Result<usize, &'static st
 /// The writer must keep at least half of its throughput, and the readers must make progress too.
 pub(crate) fn readers_yield_to_writer(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("both shards have level 3", |world| {
-        [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::READ_ONLY_PREPARES))
+        [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::LOCK_QUEUES))
     })?;
     let [[alone], _] = contend(stage.world, 0)?;
     let [written, read] = contend::<PERIODS>(stage.world, 4)?;

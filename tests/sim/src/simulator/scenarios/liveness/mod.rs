@@ -161,7 +161,7 @@ impl<'a> Driver<'a> {
     /// Runs transactions that contend for a few keys, for long enough that a starving caller exceeds its bound.
     fn contend(&mut self) {
         let mut shards = self.available_shards();
-        shards.retain(|shard| self.world.observer.level(*shard) >= Some(Level::SHARED_LOCKS));
+        shards.retain(|shard| self.world.observer.level(*shard) >= Some(Level::LOCK_QUEUES));
         if shards.is_empty() {
             return;
         }

@@ -148,7 +148,8 @@ impl World {
         number
     }
 
-    /// Removes and returns the result of the transaction with this number, or `None` if it is still in flight.
+    /// Removes and returns the result of the transaction with this number, or `None` if it is still in flight. An
+    /// abort is a `Conflict`, whereas an unmet requirement counts as a success.
     pub(crate) fn take_transaction_result(&mut self, number: u64) -> Option<Result<(), ErrorKind>> {
         let result = (*self.data.awaited.get(&number)?)?;
         self.data.awaited.remove(&number);

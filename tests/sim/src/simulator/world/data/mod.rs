@@ -23,7 +23,7 @@ use std::{
 
 use fastrand::Rng;
 use kv_core::{
-    command::{Command, CommandOutcome, Mutation},
+    command::{Command, CommandOutcome, Mutation, Transacted},
     error::{Error, ErrorKind, Outcome},
     io::{Answer, Operation},
     range::KeyRange,
@@ -243,7 +243,12 @@ impl World {
             .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
         *self.counts.operations.entry((record::operation_label(operation), outcome)).or_default() += 1;
         if let Some(awaited) = self.data.awaited.get_mut(&number) {
-            *awaited = Some(result.as_ref().map(drop).map_err(Error::kind));
+            let is_aborted = matches!(&result, Ok(Answer::Transacted(outcome)) if **outcome == Transacted::Aborted);
+            *awaited = Some(if is_aborted {
+                Err(ErrorKind::Conflict)
+            } else {
+                result.as_ref().map(drop).map_err(Error::kind)
+            });
         }
         let is_on_topic = self.topic_answered(number, operation, &result);
         match operation {

@@ -9,7 +9,8 @@ use kv_core::{
     command::{
         Action, Command, Condition, Lifetime, Mutation, SessionStamp, Transaction, Write, decode_batch, encode_batch,
         two_phase::{
-            AbortReason, Decide, Decision, GrantedLock, Prepare, Resolution, Resolve, Step, StepAnswer, TransactionId,
+            AbortReason, Decide, Decision, GrantedLock, OnConflict, Prepare, Resolution, Resolve, Step, StepAnswer,
+            TransactionId,
         },
     },
     io::{Consistency, Input, Operation},
@@ -199,7 +200,7 @@ pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
         Write { key, action: Action::Delete, condition: Condition::Always, return_previous: false, session: None };
     vec![
         Command::OpenSession(UserId::NOBODY),
-        step(Step::Prepare(Prepare { owner, part, read_bytes_max: 100, yields_to_writers: false })),
+        step(Step::Prepare(Prepare { owner, part, read_bytes_max: 100, on_conflict: OnConflict::Refuse })),
         Command::Write(delete.clone()),
         step(Step::Decide(Decide { stamp, transaction: transaction.clone(), bytes: 100, granted: vec![granted] })),
         step(Step::Resolve(Resolve { owner, floor: stamp.floor, reason: AbortReason::Aborted, locks: vec![lock] })),

@@ -1,0 +1,431 @@
+//! A shard's lock queue: the writes and two-phase commit steps that wait at the leader for transaction locks.
+//!
+//! Waiters are served in order of arrival. A waiter proceeds once no lock and no earlier waiter conflicts with it, and a
+//! `Prepare` that doesn't wait is refused if a waiter conflicts with it. So nobody starves. Single-shard writes and
+//! [turns](AwaitTurn) take no locks, and therefore conflict only with `Prepare`s, not with each other.
+//!
+//! The queue looks ahead: it treats the `Prepare` and `Finish` steps that are not applied yet as if they were. A waiter
+//! therefore follows the `Finish` that releases its key in the same log entry, and doesn't wait for that entry's sync.
+//!
+//! | what could block the queue | what ends that |
+//! |---|---|
+//! | a waiter whose coordinator is gone | It must be resent every [`WAIT_MICROS`], or it loses its place. |
+//! | a turn whose `Decide` never comes | It expires after [`TURN_MICROS`]. |
+//! | a lock whose transaction is stuck | After [`STALL_MICROS`], steps are refused instead of waiting for it, so that they release their other keys. Writes wait until their deadline, but no longer hold anyone up. |
+//!
+//! Invariant: the queue only delays or refuses commands before they are proposed. Safety does not depend on it, and a
+//! new leader starts with an empty queue.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::overdue::{OverdueKeys, partition_head};
+use crate::{
+    model::{
+        command::{
+            Command, estimated_encoded_bytes,
+            two_phase::{AbortReason, AwaitTurn, LockId, Prepare, Step, StepAnswer, TransactionId},
+        },
+        topic::Partition,
+        transaction::Access,
+        types::{Key, Position, RequestId, Revision, Sequence, SessionId, Time},
+    },
+    replica::requests::proposals::{CommandWaiter, Proposals, QueuedCommand},
+    state::{ShardState, transactions::locks::KeyLock},
+    turn::{
+        Context,
+        io::{Answer, Durability},
+    },
+};
+
+/// How long a step waits before it is answered with [`StepAnswer::Queued`], in microseconds. This is well below its
+/// sender's response timeout.
+const WAIT_MICROS: u64 = 400_000;
+/// How long a step keeps its place after [`StepAnswer::Queued`] if it is not resent, in microseconds.
+const RESEND_MICROS: u64 = 200_000;
+/// How long a granted turn lasts if its transaction isn't decided, in microseconds.
+const TURN_MICROS: u64 = 1_000_000;
+/// A lock counts as stalled after it has been held for one to two times this many microseconds.
+const STALL_MICROS: u64 = 500_000;
+/// Maximum number of requests that wait for one step. Beyond it, the oldest is answered with [`StepAnswer::Queued`].
+const DUPLICATES_MAX: usize = 4;
+
+/// Identifies the waiter of a transaction by the fields that its `Decide` has too.
+type WaiterId = (Position, SessionId, Sequence);
+
+/// The writes and steps that wait for transaction locks in one shard. Its times are from the node's steady clock.
+#[derive(Debug, Default)]
+pub(in crate::replica::requests) struct LockQueue {
+    /// The waiters and granted turns, keyed by a ticket number that increases in order of arrival.
+    waiters: BTreeMap<u64, Waiter>,
+    last_ticket: u64,
+    /// The tickets of the waiters that are steps.
+    tickets: BTreeMap<WaiterId, u64>,
+    /// The keys that the waiters hold back from new `Prepare`s.
+    claimed: Claims,
+    /// Estimated total size of the waiting commands, in bytes.
+    bytes: usize,
+    /// Whether something happened since the last [`Self::advance`] that may let a waiter proceed.
+    has_changed: bool,
+    /// Locks up to this revision are stalled.
+    stalled_up_to: Revision,
+    /// The shard's revision at some time. It becomes `stalled_up_to` once that time is [`STALL_MICROS`] ago.
+    sample: Option<(Revision, Time)>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    command: Command,
+    keys: Vec<(Key, Access)>,
+    /// The requests to answer. A step has several if it was duplicated, and none while it is expected to be resent or
+    /// its turn has been granted.
+    requests: Vec<CommandWaiter>,
+    /// When a step's requests are answered with [`StepAnswer::Queued`]. If it has none, when it leaves the queue.
+    due: Time,
+    has_turn: bool,
+    /// Whether this is a `Prepare` that requires an outdated revision, and will therefore lock nothing.
+    is_stale: bool,
+}
+
+impl Waiter {
+    fn prepare(&self) -> Option<&Prepare> {
+        let Command::Step(step) = &self.command else { return None };
+        if let Step::Prepare(prepare) = &**step { Some(prepare) } else { None }
+    }
+
+    fn owner(&self) -> Option<&TransactionId> {
+        owner_of(&self.command)
+    }
+}
+
+/// A set of keys, each with the strongest access that some command makes to it.
+#[derive(Debug, Default)]
+struct Claims(BTreeMap<Key, Access>);
+
+impl Claims {
+    fn add(&mut self, keys: &[(Key, Access)]) {
+        for (key, access) in keys {
+            self.0.entry(key.clone()).and_modify(|held| *held = (*held).max(*access)).or_insert(*access);
+        }
+    }
+
+    fn conflict<'a>(&self, keys: &'a [(Key, Access)]) -> Option<&'a Key> {
+        let conflicts =
+            |(key, access): &&(Key, Access)| self.0.get(key).is_some_and(|held| (*held).max(*access) == Access::Write);
+        keys.iter().find(conflicts).map(|(key, _)| key)
+    }
+}
+
+/// The locks that a shard will have once all queued and proposed commands are applied, if all `Prepare`s succeed.
+struct ExpectedLocks<'a> {
+    state: &'a ShardState,
+    overdue: &'a OverdueKeys,
+    released: BTreeSet<LockId>,
+    requested: Claims,
+    requested_by: BTreeSet<TransactionId>,
+}
+
+impl<'a> ExpectedLocks<'a> {
+    fn new(state: &'a ShardState, overdue: &'a OverdueKeys, proposals: &Proposals) -> Self {
+        let mut expected = Self {
+            state,
+            overdue,
+            released: BTreeSet::new(),
+            requested: Claims::default(),
+            requested_by: BTreeSet::new(),
+        };
+        for step in proposals.unapplied_steps() {
+            match step {
+                Step::Prepare(prepare) => {
+                    expected.requested.add(&keys_to_lock(prepare));
+                    expected.requested_by.insert(prepare.owner);
+                }
+                Step::Finish(locks) => expected.released.extend(locks.iter().map(|(lock, _)| lock)),
+                _ => {}
+            }
+        }
+        expected
+    }
+
+    /// Returns the oldest among the first conflicting locks of each of the waiter's keys.
+    fn blocking_lock(&self, waiter: &Waiter) -> Option<&'a KeyLock> {
+        let lock_on = |(key, access): &(Key, Access)| {
+            // A topic command names only its partition's head key, but may touch any key in the partition.
+            let partition = Partition::of_head(key.as_bytes().clone()).filter(|_| *access == Access::Write);
+            let in_partition = partition.filter(|_| waiter.prepare().is_none()).and_then(|it| self.state.lock_in(&it));
+            let on_key = || self.state.conflicting_locks(key, *access).find(|lock| !self.released.contains(&lock.id()));
+            // After a split, the parent keeps the child's locks for a while, but never releases them.
+            in_partition.or_else(on_key).filter(|lock| self.state.owns(&lock.key))
+        };
+        waiter.keys.iter().filter_map(lock_on).min_by_key(|lock| lock.revision)
+    }
+
+    /// Returns whether the waiter conflicts with an unapplied `Prepare`, or would delay an overdue expiry.
+    fn is_delayed(&self, waiter: &Waiter) -> bool {
+        self.requested.conflict(&waiter.keys).is_some()
+            || waiter.prepare().is_some_and(|prepare| prepare.part.keys().any(|key| self.overdue.reserves(key)))
+    }
+
+    /// Returns whether `prepare` repeats a step that was already admitted. It must not wait, because the other waiters
+    /// may be waiting for its locks.
+    fn is_repeated(&self, prepare: &Prepare) -> bool {
+        self.requested_by.contains(&prepare.owner)
+            || prepare.part.keys().any(|key| self.state.is_locked_by(key, &prepare.owner))
+    }
+}
+
+impl LockQueue {
+    pub(super) fn len(&self) -> usize {
+        self.waiters.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns whether [`Self::advance`] has work to do.
+    pub(super) fn needs_advance(&self) -> bool {
+        self.has_changed && !self.waiters.is_empty()
+    }
+
+    /// Records that the shard's locks may have changed.
+    pub(in crate::replica::requests) fn record_change(&mut self) {
+        self.has_changed = true;
+    }
+
+    /// Returns a key of `prepare` that an earlier request is waiting for, or has the turn on.
+    pub(super) fn claimed_key(&self, prepare: &Prepare) -> Option<Key> {
+        if self.waiters.is_empty() { None } else { self.claimed.conflict(&keys_to_lock(prepare)).cloned() }
+    }
+
+    /// Appends a write that hit a lock, or a step that [may wait](Step::may_wait) and that [`Self::rejoin`] didn't find.
+    pub(super) fn join(&mut self, waiting: CommandWaiter, command: Command, steady: Time) {
+        if self.waiters.is_empty() {
+            self.claimed = Claims::default();
+        }
+        self.last_ticket += 1;
+        self.tickets.extend(owner_of(&command).map(|owner| (id_of(owner), self.last_ticket)));
+        self.bytes += estimated_encoded_bytes(&command);
+        self.has_changed = true;
+
+        let keys = keys_of(&command);
+        self.claimed.add(&keys);
+        let due = steady.plus_micros(WAIT_MICROS);
+        let waiter = Waiter { command, keys, requests: vec![waiting], due, has_turn: false, is_stale: false };
+        self.waiters.insert(self.last_ticket, waiter);
+    }
+
+    /// Attaches a resent or duplicated step to its transaction's place in the queue. Returns the request if there is no
+    /// such place. A second place would be granted after the transaction has ended, and leave an abandoned lock.
+    pub(super) fn rejoin(
+        &mut self,
+        waiting: CommandWaiter,
+        command: &Command,
+        cx: &mut Context<'_>,
+    ) -> Option<CommandWaiter> {
+        let Some(&ticket) = owner_of(command).and_then(|owner| self.tickets.get(&id_of(owner))) else {
+            return Some(waiting);
+        };
+        let Some(waiter) = self.waiters.get_mut(&ticket).filter(|waiter| waiter.command == *command) else {
+            // A split has changed the step's keys, or a client has used a sequence number twice.
+            self.refuse(ticket, None, cx);
+            return Some(waiting);
+        };
+
+        if waiter.has_turn {
+            answer([waiting], &StepAnswer::Done, cx);
+            return None;
+        }
+        if waiter.requests.is_empty() {
+            waiter.due = cx.steady.plus_micros(WAIT_MICROS);
+        } else if waiter.requests.len() == DUPLICATES_MAX {
+            answer([waiter.requests.remove(0)], &StepAnswer::Queued, cx);
+        }
+        waiter.requests.push(waiting);
+        self.has_changed = true;
+        None
+    }
+
+    /// Records that `step` is about to be proposed. A `Finish` releases locks, and a `Decide` or `Resolve` ends its
+    /// transaction's turn.
+    pub(super) fn record_step(&mut self, step: &Step) {
+        if self.waiters.is_empty() {
+            return;
+        }
+        let id = match step {
+            Step::Decide(decide) => (decide.transaction.position(), decide.stamp.session, decide.stamp.sequence),
+            Step::Resolve(resolve) => id_of(&resolve.owner),
+            _ => return self.has_changed |= matches!(step, Step::Finish(_)),
+        };
+        if let Some(&ticket) = self.tickets.get(&id).filter(|ticket| self.waiters[ticket].requests.is_empty()) {
+            self.remove(ticket);
+        }
+    }
+
+    /// Records that `key` is at revision `current`. The `Prepare`s that require another revision then fail together. If
+    /// they did so one at a time, each commit would cost a sync for every waiter.
+    pub(super) fn record_revision(&mut self, key: &Key, current: Revision) {
+        let is_outdated = |(required, revision): &(Key, Revision)| required == key && *revision != current;
+        for waiter in self.waiters.values_mut() {
+            waiter.is_stale |= waiter.prepare().is_some_and(|it| it.part.requirements.iter().any(is_outdated));
+        }
+    }
+
+    /// Moves the waiters that may proceed to `proposals`, grants turns, and refuses the steps that wait for stalled
+    /// locks.
+    pub(super) fn advance(
+        &mut self,
+        state: &ShardState,
+        overdue: &OverdueKeys,
+        proposals: &mut Proposals,
+        cx: &mut Context<'_>,
+    ) {
+        if self.sample.is_none_or(|(_, at)| at.plus_micros(STALL_MICROS) <= cx.steady) {
+            let older = self.sample.replace((state.revision(), cx.steady));
+            self.stalled_up_to = older.map_or(Revision(0), |(revision, _)| revision);
+        }
+        let mut expected = ExpectedLocks::new(state, overdue, proposals);
+
+        // These steps take no new locks, so they may pass the others.
+        let passes = |waiter: &Waiter| {
+            waiter.prepare().is_some_and(|prepare| expected.is_repeated(prepare))
+                || (waiter.is_stale && expected.blocking_lock(waiter).is_none() && !expected.is_delayed(waiter))
+        };
+        let passing: Vec<_> = self.waiters.iter().filter(|(_, waiter)| passes(waiter)).map(|(at, _)| *at).collect();
+        passing.into_iter().for_each(|ticket| self.propose(ticket, proposals));
+
+        let (mut by_prepares, mut by_all) = (Claims::default(), Claims::default());
+        for ticket in self.waiters.keys().copied().collect::<Vec<_>>() {
+            let waiter = self.waiters.get_mut(&ticket).expect("only earlier waiters were removed");
+            let lock = if waiter.has_turn { None } else { expected.blocking_lock(waiter) };
+            if let Some(lock) = lock.filter(|lock| lock.revision <= self.stalled_up_to) {
+                if waiter.owner().is_some() {
+                    point!(WaiterMetAStalledLock);
+                    self.refuse(ticket, Some(&lock.key), cx);
+                }
+                continue;
+            }
+
+            let ahead = if waiter.prepare().is_some() { &by_all } else { &by_prepares };
+            let is_blocked = lock.is_some() || expected.is_delayed(waiter) || ahead.conflict(&waiter.keys).is_some();
+            point!(StepWaitedInLine if is_blocked && waiter.owner().is_some());
+            if is_blocked || waiter.requests.is_empty() {
+                by_all.add(&waiter.keys);
+                if waiter.prepare().is_some() {
+                    by_prepares.add(&waiter.keys);
+                }
+            } else if waiter.prepare().is_some() {
+                expected.requested.add(&waiter.keys);
+                self.propose(ticket, proposals);
+            } else if waiter.owner().is_some() {
+                answer(waiter.requests.drain(..), &StepAnswer::Done, cx);
+                waiter.has_turn = true;
+                waiter.due = cx.steady.plus_micros(TURN_MICROS);
+                by_all.add(&waiter.keys);
+            } else {
+                self.propose(ticket, proposals);
+            }
+        }
+        self.claimed = by_all;
+        self.has_changed = false;
+    }
+
+    /// Answers the steps that have waited for [`WAIT_MICROS`], and removes abandoned steps and turns.
+    pub(in crate::replica::requests) fn tick(&mut self, cx: &mut Context<'_>) {
+        self.has_changed = true;
+        for ticket in self.tickets.values().copied().collect::<Vec<_>>() {
+            let Some(waiter) = self.waiters.get_mut(&ticket).filter(|waiter| waiter.due <= cx.steady) else { continue };
+            if waiter.requests.is_empty() {
+                self.remove(ticket);
+            } else {
+                answer(waiter.requests.drain(..), &StepAnswer::Queued, cx);
+                waiter.due = cx.steady.plus_micros(RESEND_MICROS);
+            }
+        }
+    }
+
+    /// Removes the requests for which `keep` returns false, and the waiters that thereby lose their last request.
+    pub(in crate::replica::requests) fn retain(&mut self, mut keep: impl FnMut(&CommandWaiter) -> bool) {
+        let emptied = self.waiters.iter_mut().filter_map(|(ticket, waiter)| {
+            let had_requests = !waiter.requests.is_empty();
+            waiter.requests.retain(&mut keep);
+            (had_requests && waiter.requests.is_empty()).then_some(*ticket)
+        });
+        for ticket in emptied.collect::<Vec<_>>() {
+            self.remove(ticket);
+        }
+    }
+
+    /// Empties the queue, and returns the requests that the caller must answer.
+    pub(in crate::replica::requests) fn take_all(&mut self) -> impl Iterator<Item = RequestId> + use<> {
+        std::mem::take(self).waiters.into_values().flat_map(|waiter| waiter.requests).map(|waiting| waiting.request)
+    }
+
+    pub(super) fn clock_went_back(&mut self, micros: u64) {
+        for waiting in self.waiters.values_mut().flat_map(|waiter| &mut waiter.requests) {
+            waiting.deadline = waiting.deadline.minus_micros(micros);
+        }
+    }
+
+    fn remove(&mut self, ticket: u64) -> Waiter {
+        let waiter = self.waiters.remove(&ticket).expect("the ticket belongs to a waiter");
+        waiter.owner().and_then(|owner| self.tickets.remove(&id_of(owner)));
+        self.bytes -= estimated_encoded_bytes(&waiter.command);
+        self.has_changed = true;
+        waiter
+    }
+
+    /// Queues the waiter's command once for each of its requests. Steps are idempotent, and a write has one request.
+    fn propose(&mut self, ticket: u64, proposals: &mut Proposals) {
+        let Waiter { command, requests, .. } = self.remove(ticket);
+        for waiting in requests {
+            proposals.queue(QueuedCommand { waiting, command: command.clone(), durability: Durability::Sync });
+        }
+    }
+
+    /// Removes a step, and fails its requests. `key` is the contended key, if there is one.
+    fn refuse(&mut self, ticket: u64, key: Option<&Key>, cx: &mut Context<'_>) {
+        let refusal = key.cloned().map_or(StepAnswer::NotGranted(AbortReason::Aborted), StepAnswer::Contended);
+        answer(self.remove(ticket).requests, &refusal, cx);
+    }
+}
+
+fn answer(requests: impl IntoIterator<Item = CommandWaiter>, answer: &StepAnswer, cx: &mut Context<'_>) {
+    for waiting in requests {
+        cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(answer.clone()))));
+    }
+}
+
+fn id_of(owner: &TransactionId) -> WaiterId {
+    (owner.primary, owner.session, owner.sequence)
+}
+
+/// Returns the transaction of a step that can wait, or `None` for a single-shard write.
+fn owner_of(command: &Command) -> Option<&TransactionId> {
+    let Command::Step(step) = command else { return None };
+    match &**step {
+        Step::Prepare(Prepare { owner, .. }) | Step::AwaitTurn(AwaitTurn { owner, .. }) => Some(owner),
+        _ => None,
+    }
+}
+
+fn keys_of(command: &Command) -> Vec<(Key, Access)> {
+    match command {
+        Command::Write(write) => vec![(write.key.clone(), Access::Write)],
+        Command::Transact(transaction) | Command::Restore(_, transaction) => {
+            transaction.accesses().map(|(key, access)| (key.clone(), access)).collect()
+        }
+        Command::Step(step) => match &**step {
+            Step::Prepare(prepare) => keys_to_lock(prepare),
+            Step::AwaitTurn(turn) => turn.keys.clone(),
+            _ => Vec::new(),
+        },
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the keys that `prepare` locks. A lock in a topic partition blocks all commands on that partition, so it also
+/// counts as a read of the partition's head key.
+fn keys_to_lock(prepare: &Prepare) -> Vec<(Key, Access)> {
+    let heads = prepare.part.keys().filter_map(partition_head).map(|head| (head, Access::Read));
+    prepare.part.accesses().map(|(key, access)| (key.clone(), access)).chain(heads).collect()
+}
