@@ -240,3 +240,42 @@ fn stored_records_match_golden_bytes() {
         assert_eq!((hex(&bytes), decode_batch(&bytes)), (format!("020110{stored}"), Ok(commands)));
     }
 }
+
+#[test]
+fn steps_of_lock_queues_have_their_formats() {
+    use crate::model::{
+        command::two_phase::{AwaitTurn, decode_step_result, encode_step_result},
+        transaction::Access,
+    };
+
+    let owned = "0100000000000000000000000000000002000000000000000103";
+    let prepare =
+        |on_conflict| Step::Prepare(Prepare { owner: owner(3), part: putting(7, 1), read_bytes_max: 9, on_conflict });
+    for (step, stored) in [
+        (prepare(OnConflict::Yield), format!("03011006{owned}00000101370101760009")),
+        (prepare(OnConflict::Wait), format!("07011007{owned}00000101370101760009")),
+        (
+            Step::AwaitTurn(AwaitTurn { owner: owner(3), keys: vec![(name(7), Access::Write)] }),
+            format!("07011008{owned}01013701"),
+        ),
+    ] {
+        let commands = vec![Command::Step(Box::new(step))];
+        let bytes = encode_batch(&commands);
+        assert_eq!((hex(&bytes), decode_batch(&bytes)), (stored, Ok(commands)));
+    }
+
+    // Release 0.1.8 sends and expects a time after the contended key.
+    let contended = Ok(StepAnswer::Contended(name(7)));
+    assert_eq!(hex(&encode_step_result(&contended)), "05013700");
+    assert_eq!(decode_step_result(vec![5, 1, b'7', 50].into()), Ok(contended));
+}
+
+#[test]
+fn the_parts_of_a_divided_prepare_do_not_wait() {
+    let mut part = putting(7, 1);
+    part.reads.push(name(8));
+    let step = Step::Prepare(Prepare { owner: owner(3), part, read_bytes_max: 9, on_conflict: OnConflict::Wait });
+    let waits = |parts: Vec<Step>| parts.iter().map(Step::may_wait).collect::<Vec<_>>();
+    assert_eq!(waits(step.clone().divide(|_| ()).into_values().collect()), [true]);
+    assert_eq!(waits(step.divide(|position| position).into_values().collect()), [false, false]);
+}

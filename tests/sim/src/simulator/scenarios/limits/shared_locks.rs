@@ -226,8 +226,8 @@ pub(crate) fn hot_keys(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Each half of the callers writes the key that the other half reads, so both keys get reserved for writers. If the
-/// writers yielded to each other's reservations, they would commit only about twice a second, when those expire.
+/// Each half of the callers writes the key that the other half reads. They must neither deadlock nor keep aborting each
+/// other.
 pub(crate) fn crossing(stage: &mut ScenarioDriver) -> StepResult {
     const SECONDS: u64 = 4;
     const COMMITS_PER_SECOND_MIN: u64 = 20;
@@ -249,9 +249,8 @@ pub(crate) fn three_shards(plan: &mut Plan) {
     plan.shards = 3;
 }
 
-/// Busy writers use one hot key in each of two shards, and a transaction from a third shard reads both. An attempt that
-/// is refused one key briefly locks the other, which gets that one reserved too. The reader must not be locked out of
-/// the two keys in turn.
+/// Busy writers use one hot key in each of two shards, and a transaction from a third shard reads both. The reader must
+/// not be locked out of the two keys in turn.
 pub(crate) fn busy_writers(stage: &mut ScenarioDriver) -> StepResult {
     const PRIMARY: ShardId = ShardId(3);
     const READS: usize = 3;
@@ -262,7 +261,7 @@ pub(crate) fn busy_writers(stage: &mut ScenarioDriver) -> StepResult {
     let world = &mut *stage.world;
     let tag = tag_of(world, PRIMARY)?;
     let hot = callers.tags.map(|(_, tag)| key(tag, HOT));
-    // The reads of one key get it reserved, so that the reservations of the two keys end at different times.
+    // The reads of one key make it hot, so that the two keys cool down at different times.
     for (hot, writes) in [(&hot[..1], false), (&hot[..], false), (&hot[..1], true), (&hot[..], true)] {
         let pause = world.plan.stream("pause").u64(..SECOND / 2);
         callers.run_for(world, pause)?;

@@ -60,7 +60,7 @@ impl Locks {
 /// write took.
 ///
 /// Puts alternate with transactions that first write another key. On kv, a put waits for the readers in the key's
-/// shard. A transaction whose primary shard is elsewhere aborts instead, and reserves the key for its retry.
+/// shard. A transaction whose primary shard is elsewhere aborts once, and its retry waits in line.
 pub(super) async fn rewrite(store: Store, key: String, end: Instant) -> Result<Figures, String> {
     let value = Bytes::from(INITIAL.to_string());
     let mut longest_put = Duration::ZERO;
