@@ -118,12 +118,6 @@ pub(crate) fn random_shape(stage: &mut ScenarioDriver) -> StepResult {
     measure(world, &shapes[..1], 0, SECOND / 10);
     let alone = measure(world, &shapes[..1], 0, SECOND / 2);
     let together = measure(world, &shapes, 0, 3 * SECOND);
-    eprintln!(
-        "RATES {alone} {together} {:.2} n={} one_order={has_one_order} {}",
-        together as f64 / alone as f64,
-        shapes.len(),
-        shapes[0]
-    );
     let slowdown_max = if uses == [KeyUse::Swap] { 3 } else { 2 };
     if slowdown_max * together < alone {
         let what = format!("{} callers commit {together} times a second, and one {alone} times", shapes.len());
@@ -151,7 +145,6 @@ pub(crate) fn flash_sale(stage: &mut ScenarioDriver) -> StepResult {
     let together = measure(world, &shapes, 0, SECOND);
     shapes.insert(0, shape(KeyUse::Read, BUYERS));
     let audited = measure(world, &shapes, SECOND / 2, 2 * SECOND);
-    eprintln!("RATES sale {alone} {together} {audited}");
     if 2 * together < BUYERS as u64 * alone || 3 * audited < 2 * together {
         let what = format!("{alone} sales a second by one buyer, {together} by all, and {audited} during audits");
         world.fail("a counter in the primary shard commits concurrently", what);
@@ -198,7 +191,7 @@ pub(crate) fn abandoned_waiters(stage: &mut ScenarioDriver) -> StepResult {
 }
 
 /// More callers write one key than it can serve before their deadlines, and those with sessions resend their requests
-/// while they wait. The key must still reach half of one caller's rate.
+/// while they wait. The key must still reach three quarters of one caller's rate.
 pub(crate) fn overloaded_key(stage: &mut ScenarioDriver) -> StepResult {
     const CALLERS: usize = 150;
     const SECONDS: u64 = 6;
@@ -225,8 +218,7 @@ pub(crate) fn overloaded_key(stage: &mut ScenarioDriver) -> StepResult {
     }
 
     let together = (world.data.commits - commits) / SECONDS;
-    eprintln!("RATES overload {alone} {together}");
-    if 2 * together < alone {
+    if 4 * together < 3 * alone {
         world.fail(PROPERTY, format!("an overloaded key commits {together} times a second, and one caller {alone}"));
     }
     Ok(())
