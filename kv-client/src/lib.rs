@@ -136,6 +136,7 @@ pub use api::{
         transaction::{
             Committed, Transact, Transaction,
             interactive::{Commit, Interactive, Txn},
+            scan::TxnScan,
         },
         update::{Next, Update},
         watch::{Event, Watch, Watching},

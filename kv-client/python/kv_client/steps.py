@@ -98,6 +98,10 @@ class Transaction(Writes):
         """Makes the transaction conditional on `key` not existing."""
         return self.require(key, 0)
 
+    def require_empty(self, prefix: Data = b"", *, start: Data | None = None, end: Data | None = None) -> Self:
+        """Makes the transaction conditional on a range having no keys. The range must lie within one hash tag."""
+        return self._add(Step.require_empty((prefix, start, end)))
+
     def get(self, key: Data) -> Self:
         """Reads a key as it was before the transaction's writes. The result is returned in `Committed.reads`."""
         return self._add(Step.get(key))

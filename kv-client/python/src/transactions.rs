@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kv_client::{Commit, Transaction, Txn, topics::Topic};
+use kv_client::{Commit, Transaction, Txn, TxnScan, topics::Topic};
 use pyo3::{prelude::*, types::PyList};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -17,7 +17,8 @@ use crate::{
     errors::{Error, Result},
     locks::Guard,
     poison::locked,
-    results::{Data, entry, published},
+    ranges::{Bounds, keys_of},
+    results::{Data, entry, key_entry, published},
     runtime::ProcessLocal,
     waiter::Call,
 };
@@ -54,6 +55,11 @@ impl Step {
     #[staticmethod]
     fn require(key: Key, revision: Unsigned) -> Self {
         Self(Action::OnKey(kv_client::Step::require(&key.0, revision.revision())))
+    }
+
+    #[staticmethod]
+    fn require_empty(bounds: Bounds) -> Self {
+        Self(Action::OnKey(kv_client::Step::require_range(keys_of(bounds), None)))
     }
 
     #[staticmethod]
@@ -248,6 +254,22 @@ impl Interactive {
     fn get(&self, key: Key) -> Result<Call> {
         let txn = self.txn()?;
         Ok(Call::new(async move { Ok(txn.get(key.0).await?.map(entry)) }))
+    }
+
+    fn scan(
+        &self,
+        bounds: Bounds,
+        after: Option<Key>,
+        reverse: bool,
+        limit: Option<Unsigned>,
+        keys_only: bool,
+    ) -> Result<Call> {
+        let scan = (self.txn()?.scan(keys_of(bounds)))
+            .with(after, |scan, after| scan.after(after.0))
+            .when(reverse, TxnScan::reverse)
+            .with(limit, |scan, limit| scan.limit(limit.0))
+            .when(keys_only, TxnScan::keys_only);
+        Ok(Call::new(async move { Ok(scan.await?.into_iter().map(key_entry).collect::<Vec<_>>()) }))
     }
 
     fn add(&self, client: &Client, step: &Step) -> Result<()> {

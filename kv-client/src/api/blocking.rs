@@ -43,7 +43,7 @@ use super::{
         lock::guard,
         scan::Entries,
         snapshot,
-        transaction::{Committed, Transaction, interactive},
+        transaction::{Committed, Transaction, interactive, scan::TxnScan},
         update::Next,
         watch::Watching,
     },
@@ -284,11 +284,35 @@ pub struct Txn {
 impl Txn {
     /// Reads a key within the transaction. See [`interactive::Txn::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
-        // The closure runs inside `block_on`, which can't be nested, so do the read on the background thread.
         let txn = self.txn.clone();
         let key = key.as_ref().to_vec();
+        self.read(async move { txn.get(key).await })
+    }
+
+    /// Scans a range within the transaction. See [`interactive::Txn::scan`].
+    pub fn scan(&self, keys: impl Into<Keys>) -> Result<Vec<KeyEntry>> {
+        self.scan_with(keys, |scan| scan)
+    }
+
+    /// Scans the keys that start with `prefix` within the transaction. See [`interactive::Txn::scan`].
+    pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyEntry>> {
+        self.scan(Keys::prefix(prefix))
+    }
+
+    /// Scans a range within the transaction, with options: `txn.scan_with(keys, |scan| scan.reverse().limit(20))`.
+    pub fn scan_with(&self, keys: impl Into<Keys>, options: impl FnOnce(TxnScan) -> TxnScan) -> Result<Vec<KeyEntry>> {
+        self.read(options(self.txn.scan(keys)).into_future())
+    }
+
+    /// Counts the keys in a range within the transaction. See [`interactive::Txn::count`].
+    pub fn count(&self, keys: impl Into<Keys>) -> Result<u64> {
+        self.read(self.txn.count::<Keys>(keys.into()))
+    }
+
+    fn read<T: Send + 'static>(&self, read: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+        // The closure runs inside `block_on`, which can't be nested, so do the read on the background thread.
         let (answer, answered) = mpsc::channel();
-        self.runtime.handle.spawn(async move { answer.send(txn.get(key).await).is_ok() });
+        self.runtime.handle.spawn(async move { answer.send(read.await).is_ok() });
         answered.recv().unwrap_or_else(|_| Err(Error::not_applied(ErrorKind::Internal, "the read panicked")))
     }
 

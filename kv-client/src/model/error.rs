@@ -98,10 +98,12 @@ pub struct Error {
     origin: Option<Arc<Origin>>,
 }
 
-/// What an error came from, in the rare cases in which the caller can inspect that.
+/// What an error came from, in the rare cases in which that matters.
 enum Origin {
     /// The value of a counter that is at its bound.
     Counter(i64),
+    /// A range requirement that didn't hold.
+    Range,
     /// Another error. The wrapper keeps [`Error`] unwind safe, which is sound because the source is never modified.
     Source(AssertUnwindSafe<Box<dyn std::error::Error + Send + Sync>>),
 }
@@ -267,6 +269,16 @@ impl Error {
     /// an unmet requirement, this doesn't imply a concurrent writer, so a retry would fail in the same way.
     pub(crate) fn is_rejected_write(&self) -> bool {
         self.is_rejected_write
+    }
+
+    /// Marks this error as a conflict on the range that starts at `from`.
+    pub(crate) fn for_range(self, from: &[u8]) -> Self {
+        Self { origin: Some(Arc::new(Origin::Range)), ..self.with_key(from) }
+    }
+
+    /// Returns whether the error's key stands for a range that starts there.
+    pub(crate) fn is_of_range(&self) -> bool {
+        matches!(self.origin.as_deref(), Some(Origin::Range))
     }
 
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {

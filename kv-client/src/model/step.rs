@@ -7,22 +7,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_core::{
-    command::{Increment, Lifetime, Mutation},
+    command::{Increment, Lifetime, Mutation, RangeDigest},
     counter::Bounds,
+    range::KeyRange,
     types::{Key, Value},
 };
 
 use super::{
     error::Result,
+    keys::Keys,
     operation::{key_of, ttl_of},
     types::Revision,
 };
 
-/// A valid requirement, read or write of one key in a transaction. Its constructors fail with `Invalid`.
+/// A valid requirement, read or write in a transaction. Its constructors fail with `Invalid`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Requires the key to be at this revision. Revision 0 requires the key to be absent.
     Require(Key, Revision),
+    /// Requires a range to have the entries of a digest. Its hash tag may be in the client's prefix, so that is only
+    /// checked when the transaction runs.
+    RequireRange(KeyRange, RangeDigest),
     /// Reads the key.
     Get(Key),
     /// Puts or deletes a key.
@@ -35,6 +40,12 @@ impl Step {
     /// Requires `key` to be at `revision`.
     pub fn require(key: &[u8], revision: Revision) -> Result<Self> {
         Ok(Self::Require(key_of(key)?, revision))
+    }
+
+    /// Requires `keys` to have the entries of `digest`, which a scan returned. Without one, requires them to be absent.
+    pub fn require_range(keys: Keys, digest: Option<&str>) -> Result<Self> {
+        let digest = digest.map(str::parse).transpose()?.unwrap_or_default();
+        Ok(Self::RequireRange(keys.checked()?, digest))
     }
 
     /// Reads `key`.
@@ -66,7 +77,7 @@ impl Step {
         Ok(Self::Increment(Increment { key, by, bounds, ttl: ttl.map(ttl_of).transpose()? }))
     }
 
-    /// Returns the key that the step operates on.
+    /// Returns the key that the step operates on, or the lower bound of its range.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         match self {
@@ -74,6 +85,7 @@ impl Step {
             | Self::Get(key)
             | Self::Write(Mutation { key, .. })
             | Self::Increment(Increment { key, .. }) => key.as_bytes(),
+            Self::RequireRange(range, _) => &range.from,
         }
     }
 

@@ -136,7 +136,7 @@ pub(crate) fn estimated_bytes(operation: &v1::op::Operation) -> usize {
         Operation::Delete(delete) => delete.key.len(),
         Operation::OpenSession(_) | Operation::WaitDurable(_) => 0,
         Operation::Transact(transaction) => {
-            let required = transaction.requirements.iter().map(|requirement| requirement.key.len());
+            let required = transaction.requirements.iter().map(Message::encoded_len);
             let written = transaction
                 .mutations
                 .iter()

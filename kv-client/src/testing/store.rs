@@ -226,6 +226,14 @@ impl Store {
             }
         }
 
+        for (index, required) in transaction.ranges.iter().enumerate() {
+            let within = self.entries.range(required.from.as_bytes().clone()..required.to.clone());
+            if required.digest != within.map(|(_, held)| held.entry.revision).collect() {
+                let requirement = transaction.requirements.len() + index;
+                return Ok(Transacted::Unmet { requirement, current: Revision(0) });
+            }
+        }
+
         let reads: Vec<_> = transaction.reads.iter().map(|key| self.stored(key)).collect();
         let read_bytes: usize = reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum();
         if transaction.bytes() + read_bytes > TRANSACTION_BYTES_MAX {

@@ -31,4 +31,5 @@ mod registrations;
 mod rejected_writes;
 mod routing;
 mod snapshots;
+mod txn_scans;
 mod zones;

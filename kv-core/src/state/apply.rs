@@ -364,6 +364,7 @@ impl ShardState {
 
         point!(ShardSplit);
         point!(SplitMovedSharedLock if self.locks().any(|lock| lock.is_additional && lock.id().position >= split.cut));
+        point!(SplitMovedRangeLock if self.locks().any(|lock| lock.range_end.is_some() && lock.id().position >= split.cut));
         // A client may retry a write after its key has moved, so the child shard needs the cached outcomes.
         for (id, session) in self.sessions.iter() {
             self.memtables.active.set(&child_session_key(split.child, id), Some(&encode_session(session)));

@@ -112,6 +112,7 @@ impl ShardState {
         }
 
         point!(SharedLockLoaded if locks.iter().any(|lock| lock.is_additional));
+        point!(RangeLockLoaded if locks.iter().any(|lock| lock.range_end.is_some()));
 
         let memtables = Memtables::default();
         let deadlines = Deadlines::unknown(&header);

@@ -231,7 +231,8 @@ impl ShardState {
         self.header.offshoots.iter().find(|child| child.arc().contains(position))
     }
 
-    /// Returns the write lock on `key` or one of its read locks, if any, regardless of whether this shard owns the key.
+    /// Returns the write lock on `key` or one of its read or range locks, if any, regardless of whether this shard owns
+    /// the key.
     #[inline]
     #[must_use]
     pub fn lock_of(&self, key: &Key) -> Option<&KeyLock> {
@@ -265,7 +266,7 @@ impl ShardState {
     }
 
     /// Returns the write locks on keys in `range` that lie both in `arc` and in this shard's own arc, in key order.
-    pub fn write_locks_within<'a>(&'a self, range: &'a KeyRange, arc: Arc) -> impl Iterator<Item = &'a KeyLock> {
+    pub fn write_locks_within(&self, range: &KeyRange, arc: Arc) -> impl Iterator<Item = &KeyLock> {
         self.locks
             .write_locks_within(range)
             .filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))

@@ -229,11 +229,14 @@ impl<'a> Admission<'a> {
         };
         let read = transaction.requirements.iter().map(|(key, _)| key).chain(&transaction.reads);
         let read = read.filter(|_| audit.is_enabled_for(Audited::Reads)).map(|key| line("transact_get", key));
+        let scanned = transaction.ranges.iter().filter(|_| audit.is_enabled_for(Audited::Reads));
+        let scanned = scanned.map(|it| audit.begin(self.range_line(self.user.as_ref(), "transact_get", &it.range())));
         let written = transaction.mutations.iter();
         let topic =
             transaction.topic.iter().map(|command| line(topic_label(&command.action), command.partition.head()));
         let counted = transaction.increments.iter().map(|increment| line("transact_increment", &increment.key));
-        read.chain(topic)
+        read.chain(scanned)
+            .chain(topic)
             .chain(counted)
             .chain(
                 written.map(|one| line(if one.put.is_some() { "transact_put" } else { "transact_delete" }, &one.key)),

@@ -2,8 +2,8 @@
 
 use kv_core::{
     command::{
-        Increment, Lifetime, Mutation, RejectedWrite, Transacted, Transaction, counter::Bounds,
-        transaction::RejectionFields,
+        Increment, Lifetime, Mutation, RangeDigest, RangeRequirement, RejectedWrite, Transacted, Transaction,
+        counter::Bounds, transaction::RejectionFields,
     },
     error::Error,
     refusal::Refusal,
@@ -11,6 +11,7 @@ use kv_core::{
 };
 
 use super::{
+    scan::{range_from_wire, range_to_wire},
     topic::{command_from_wire, command_to_wire, result_from_wire, result_to_wire},
     values::{entry_from_wire, entry_to_wire, session_from_wire, ttl_if_set},
 };
@@ -59,8 +60,12 @@ pub fn increment_from_wire(addition: v1::Addition) -> Result<Increment, Error> {
 
 /// Encodes a transaction's requirements, reads and mutations, with `session` as its idempotency key.
 pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::TransactRequest {
-    let requirement =
-        |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
+    let requirement = |(key, revision): &(Key, Revision)| v1::Requirement {
+        key: key.as_bytes().clone(),
+        revision: revision.0,
+        range: None,
+    };
+    let range = |range| v1::Requirement { range: Some(range_requirement_to_wire(range)), ..Default::default() };
     let mutation = |Mutation { key, put }: &Mutation| {
         let key = key.as_bytes().clone();
         let rest = v1::Mutation::default();
@@ -73,11 +78,27 @@ pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::Sessio
         }
     };
     v1::TransactRequest {
-        requirements: transaction.requirements.iter().map(requirement).collect(),
+        requirements: transaction
+            .requirements
+            .iter()
+            .map(requirement)
+            .chain(transaction.ranges.iter().map(range))
+            .collect(),
         reads: transaction.reads.iter().map(|key| key.as_bytes().clone()).collect(),
         mutations: transaction.mutations.iter().map(mutation).collect(),
         session,
     }
+}
+
+/// Encodes a range requirement.
+pub fn range_requirement_to_wire(required: &RangeRequirement) -> v1::RangeRequirement {
+    v1::RangeRequirement { range: Some(range_to_wire(&required.range())), digest: required.digest.to_string() }
+}
+
+/// Decodes and validates a range requirement.
+pub fn range_requirement_from_wire(required: v1::RangeRequirement) -> Result<RangeRequirement, Error> {
+    let digest = if required.digest.is_empty() { RangeDigest::default() } else { required.digest.parse()? };
+    RangeRequirement::new(range_from_wire(required.range)?, digest)
 }
 
 /// Decodes a transaction, and runs all validation that does not depend on the shard's state.
@@ -89,9 +110,18 @@ pub fn transaction_from_wire(request: v1::TransactRequest) -> Result<Transaction
 /// on the shard's state.
 pub fn execution_from_wire(execution: v1::ExecuteRequest) -> Result<Transaction, Error> {
     let request = execution.transaction.unwrap_or_default();
-    let requirement = |required: v1::Requirement| Ok((Key::new(required.key)?, Revision(required.revision)));
+    let (mut requirements, mut ranges) = (Vec::new(), Vec::new());
+    for v1::Requirement { key, revision, range } in request.requirements {
+        match range {
+            None if ranges.is_empty() => requirements.push((Key::new(key)?, Revision(revision))),
+            Some(range) if key.is_empty() && revision == 0 => ranges.push(range_requirement_from_wire(range)?),
+            None => return Err(Error::invalid("a requirement on a key follows one on a range; list the ranges last")),
+            Some(_) => return Err(Error::invalid("a requirement on a range has a key or revision; leave both out")),
+        }
+    }
     let transaction = Transaction {
-        requirements: request.requirements.into_iter().map(requirement).collect::<Result<_, Error>>()?,
+        requirements,
+        ranges,
         reads: request.reads.into_iter().map(Key::new).collect::<Result<_, _>>()?,
         mutations: request.mutations.into_iter().map(mutation_from_wire).collect::<Result<_, _>>()?,
         increments: execution.increments.into_iter().map(increment_from_wire).collect::<Result<_, _>>()?,
@@ -155,7 +185,8 @@ pub fn transacted_from_wire(response: v1::TransactResponse, asked: &Transaction)
         },
         Outcome::Aborted(_) => Some(Transacted::Aborted),
         Outcome::Unmet(unmet) => {
-            let requirement = usize::try_from(unmet.requirement).ok().filter(|at| *at < asked.requirements.len())?;
+            let count = asked.requirements.len() + asked.ranges.len();
+            let requirement = usize::try_from(unmet.requirement).ok().filter(|at| *at < count)?;
             Some(Transacted::Unmet { requirement, current: Revision(unmet.current) })
         }
         Outcome::Committed(v1::Committed { revisions, reads, reads_forgotten, topic }) => {

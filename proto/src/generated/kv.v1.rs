@@ -3250,6 +3250,10 @@ pub struct ScanRequest {
     /// id, the scan opens its own snapshot and closes it when done. Such a scan cannot be resumed after a failure.
     #[prost(string, tag = "8")]
     pub snapshot: ::prost::alloc::string::String,
+    /// Whether to end the stream with a response that has only a `requirement`. The range must lie within one hash tag, and
+    /// the scan fails with INVALID_ARGUMENT if it has more than 1,000 entries.
+    #[prost(bool, tag = "9")]
+    pub requirement: bool,
 }
 /// One page of scan results. A page has 1 to 1,000 entries and is at most 1 MiB in total, unless it consists of a single
 /// larger entry.
@@ -3258,6 +3262,10 @@ pub struct ScanResponse {
     /// The page's entries, in scan order.
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<KeyEntry>,
+    /// If requested, the condition that the scan would still return the same entries. A scan that reached its limit only
+    /// covers the range up to its last key. Set in an extra last response, which has no entries.
+    #[prost(message, optional, tag = "2")]
+    pub requirement: ::core::option::Option<RangeRequirement>,
 }
 /// A key with its value, revision and TTL, as returned by a scan.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3594,7 +3602,7 @@ pub struct IncrementResponse {
 ///
 /// The transaction is handled by the shard that owns its primary key. The primary key is the key of the first mutation.
 /// If there are no mutations, it is the key of the first requirement, and if there are no requirements either, the key
-/// of the first read.
+/// of the first read. Requirements on ranges come last, and their key is the range's lower bound.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactRequest {
     /// The conditions that must all hold for the transaction to commit.
@@ -3611,7 +3619,7 @@ pub struct TransactRequest {
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<SessionStamp>,
 }
-/// A transaction condition that requires a key to have a specific revision.
+/// A transaction condition that requires a key to have a specific revision, or a range to have specific entries.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Requirement {
     /// The key to check.
@@ -3620,6 +3628,21 @@ pub struct Requirement {
     /// The revision that the key must have. 0 requires that the key does not exist.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
+    /// A condition on a range. Set this instead of `key` and `revision`, and list such requirements after all others. A
+    /// node that doesn't support ranges rejects the request for its empty key. Requires cluster feature level 7.
+    #[prost(message, optional, tag = "3")]
+    pub range: ::core::option::Option<RangeRequirement>,
+}
+/// A transaction condition that no key in a range was created, written or deleted since a scan. A transaction may have 16
+/// of them, with 1,000 entries in total, and each also counts as one of its keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeRequirement {
+    /// The range, which must lie within one hash tag, such as the prefix `dir/{7}/`.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// An opaque summary of the range's entries, from ScanResponse. If empty, the range must have no keys.
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
 }
 /// A put or delete within a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3668,7 +3691,7 @@ pub mod transact_response {
         #[prost(message, tag = "2")]
         Unmet(super::Unmet),
         /// The transaction was aborted without effect, and may succeed if retried. Only returned for a transaction that has
-        /// a session and whose keys do not all have the same hash tag.
+        /// a session, and that has a range requirement or keys with different hash tags.
         #[prost(message, tag = "3")]
         Aborted(super::Aborted),
         /// An increment, a put with `key_keeping_ttl` or a topic command was rejected, so the transaction was not applied.
@@ -3723,7 +3746,7 @@ pub struct Unmet {
     /// The zero-based index of the failed requirement in `requirements`.
     #[prost(uint32, tag = "1")]
     pub requirement: u32,
-    /// The key's actual revision, or 0 if the key does not exist.
+    /// The key's actual revision, or 0 if the key does not exist or the requirement is on a range.
     #[prost(uint64, tag = "2")]
     pub current: u64,
 }

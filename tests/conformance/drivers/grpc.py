@@ -94,10 +94,17 @@ class Grpc(Driver):
         return self._send("Increment", **fields).value
 
     def transact(
-        self, require: Parts = (), get: Parts = (), put: Parts = (), delete: Parts = (), increment: Parts = ()
+        self,
+        require: Parts = (),
+        require_empty: Parts = (),
+        get: Parts = (),
+        put: Parts = (),
+        delete: Parts = (),
+        increment: Parts = (),
     ) -> list[str | None]:
         puts = [{"key_keeping_ttl": one["key"], "value": one["value"]} if "keep_ttl" in one else one for one in put]
         mutations = puts + [{**one, "delete": True} for one in delete]
+        require = [*require, *({"range": {"range": keys}} for keys in require_empty)]
         transaction = {"requirements": require, "reads": [one["key"] for one in get], "mutations": mutations}
         if increment:
             additions = [with_expiring_key(one) for one in increment]

@@ -88,7 +88,8 @@ class Http(Driver):
         return self._json("POST", f"keys/{quote(key)}", increment=by, **options)["value"]
 
     def transact(self, **parts: list[dict[str, Any]]) -> list[str | None]:
-        body = {name: [as_text(item) for item in items] for name, items in parts.items()}
+        names = {"require_empty": "require_range"}
+        body = {names.get(name, name): [as_text(item) for item in items] for name, items in parts.items()}
         return [read and read["value"] for read in self._json("POST", "transact", json.dumps(body))["reads"]]
 
     def scan(self, **parameters: Any) -> list[str]:

@@ -11,7 +11,7 @@ from kv_client._blocking import run
 from kv_client._nesting import IN_TRANSACTION_FUNCTION
 from kv_client.arguments import Data, Time, check_has_run
 from kv_client.errors import Invalid
-from kv_client.results import Commit, Entry, commit_of, entry_of
+from kv_client.results import Commit, Entry, KeyEntry, commit_of, entry_of
 from kv_client.steps import Transaction, Writes
 
 T = TypeVar("T")
@@ -30,6 +30,32 @@ class Txn(Writes):
     def get(self, key: Data) -> Entry | None:
         """Reads a key. If this attempt already wrote the key, returns the written value with revision 0."""
         return entry_of(run(self._running().get(key)))
+
+    def scan(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        after: Data | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys_only: bool = False,
+    ) -> list[KeyEntry]:
+        """Returns the entries in a range, with the options of `Client.scan`. This attempt's writes have revision 0.
+
+        If another client creates, writes or deletes a key in the range before the commit, the function runs again. A
+        scan that reaches `limit` only depends on the keys up to the last one returned.
+
+        Raises `Invalid` if the range is not within one hash tag, or if the attempt scans more than 16 ranges or 1,000
+        stored entries.
+        """
+        entries = run(self._running().scan((prefix, start, end), after, reverse, limit, keys_only))
+        return [KeyEntry(*found) for found in entries]
+
+    def count(self, prefix: Data = b"", *, start: Data | None = None, end: Data | None = None) -> int:
+        """Returns the number of keys in a range, with the guarantees and limits of `scan`."""
+        return len(self.scan(prefix, start=start, end=end, keys_only=True))
 
     def _add(self, step: _native.Step) -> Self:
         self._running().add(self._client, step)

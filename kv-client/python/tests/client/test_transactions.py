@@ -52,6 +52,28 @@ def test_keep_ttl_on_an_absent_key_fails_the_transaction_without_a_rerun(kv, nam
     assert kv.count(name).keys == 0
 
 
+def test_a_scan_sees_the_writes_of_its_function_and_a_phantom_causes_a_rerun(kv, name):
+    seats = f"{name}/{{show}}/"
+    counts = []
+
+    def book(txn):
+        txn.put(seats + "z", "mine")
+        counts.append(txn.count(seats))
+        if len(counts) == 1:
+            kv.put(seats + "a", "theirs")
+        return txn.scan(seats, reverse=True, limit=1)
+
+    assert [(entry.value, entry.revision) for entry in kv.transaction(book)] == [(b"mine", 0)]
+    assert counts == [1, 2]
+    between = kv.transaction(lambda txn: txn.scan(seats, after=seats + "a", end=seats + "zz", keys_only=True))
+    assert [(entry.key, entry.value) for entry in between] == [(f"{seats}z".encode(), b"")]
+
+    with pytest.raises(Conflict, match="is not empty"):
+        kv.transact(Transaction().require_empty(seats).delete(name))
+    with pytest.raises(Invalid, match="within one hash tag"):
+        kv.transaction(lambda txn: txn.scan(name))
+
+
 def test_a_function_runs_again_after_a_race(kv, name):
     seen = []
 

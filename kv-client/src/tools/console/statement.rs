@@ -175,7 +175,7 @@ pub fn results<'a>(statements: &'a [Step], committed: &'a Committed) -> Vec<Done
     let mut counted = revisions.clone().rev().take(statements.iter().filter(is_increment).count()).rev();
     let done = |statement: &'a Step| {
         let (name, revision, value) = match statement {
-            Step::Require(..) => return None,
+            Step::Require(..) | Step::RequireRange(..) => return None,
             Step::Write(Mutation { put: Some(_), .. }) => ("put", revisions.next(), None),
             Step::Write(_) => ("del", revisions.next(), None),
             Step::Increment(_) => ("incr", counted.next(), None),

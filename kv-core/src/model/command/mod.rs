@@ -37,7 +37,8 @@ use self::{
 };
 pub use super::counter;
 pub use super::transaction::{
-    self, Increment, Lifetime, Mutation, RejectedWrite, SessionStamp, Transacted, Transaction,
+    self, Increment, Lifetime, Mutation, RangeDigest, RangeRequirement, RejectedWrite, SessionStamp, Transacted,
+    Transaction,
 };
 use crate::model::{
     backup::{Noted, NotesUpdate},

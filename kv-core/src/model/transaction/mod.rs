@@ -2,9 +2,10 @@
 //!
 //! If all of a transaction's keys share a hash tag, no shard split can separate them, so the transaction is applied as
 //! a single command. Any other transaction is *spread*, and goes through the two-phase commit
-//! [`steps`](super::command::two_phase).
+//! [`steps`](super::command::two_phase). So does every transaction with a range requirement.
 
 pub(crate) mod fields;
+mod ranges;
 mod rejected_write;
 
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use std::collections::BTreeSet;
 use self::fields::{decode_key, decode_stamp, decode_value, encode_stamp};
 pub use self::{
     fields::SessionStamp,
+    ranges::{RANGE_ENTRIES_MAX, RangeDigest, RangeRequirement, TRANSACTION_RANGES_MAX},
     rejected_write::{RejectedWrite, RejectionFields},
 };
 use super::{
@@ -40,6 +42,9 @@ const BOUNDED_INCREMENTS_MARKER: u64 = 254;
 /// Replaces both other markers if any increment has a time to live. Every increment is then encoded with its bounds and
 /// its time to live.
 const EXPIRING_INCREMENTS_MARKER: u64 = 253;
+/// The first varint in the encoding of a transaction that has range requirements. They follow it, and then comes the
+/// encoding of the rest, which may start with another marker.
+const RANGES_MARKER: u64 = 252;
 
 /// An atomic multi-key transaction. If all requirements hold, the reads and then the writes are executed at a single
 /// point in time.
@@ -47,6 +52,9 @@ const EXPIRING_INCREMENTS_MARKER: u64 = 253;
 pub struct Transaction {
     /// The preconditions: each key must be at the given revision, where 0 means that the key must not exist.
     pub requirements: Vec<(Key, Revision)>,
+    /// The preconditions on key ranges. In an outcome, their indexes follow those of `requirements`. Requires cluster
+    /// feature level 7.
+    pub ranges: Vec<RangeRequirement>,
     /// Keys to read. Reads see the state before the writes.
     pub reads: Vec<Key>,
     /// The puts and deletes to apply, at most one per key.
@@ -164,7 +172,8 @@ pub enum Transacted {
     Unmet {
         /// The index of a failed requirement. In a single-shard transaction, this is the first one that failed.
         requirement: usize,
-        /// The current revision of the key whose requirement failed, or 0 if the key does not exist.
+        /// The current revision of the key whose requirement failed, or 0 if the key does not exist or the requirement
+        /// is on a range.
         current: Revision,
     },
     /// The cross-shard transaction was aborted because it conflicted with another transaction or took too long. Nothing
@@ -179,10 +188,10 @@ pub enum Transacted {
 
 impl Transaction {
     /// Iterates over all keys that the transaction touches, possibly with duplicates. A topic partition is represented
-    /// by its head key.
+    /// by its head key, and a range by its lower bound.
     pub fn keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let required = self.requirements.iter().map(|(key, _)| key);
-        self.written_keys().chain(required).chain(&self.reads)
+        self.written_keys().chain(required).chain(&self.reads).chain(self.ranges.iter().map(|range| &range.from))
     }
 
     /// Iterates over the same keys as [`Self::keys`], each with the way in which it is used. A key that is both read and
@@ -242,11 +251,12 @@ impl Transaction {
         self.mutations.is_empty() && !self.computes()
     }
 
-    /// Checks whether the transaction's keys have more than one hash tag, and so may span shards.
+    /// Checks whether the transaction needs two-phase commit, because its keys have more than one hash tag and so may
+    /// span shards, or because it has a range to lock.
     #[must_use]
     pub fn is_spread(&self) -> bool {
         let mut tags = self.keys().map(|key| ring::hash_tag(key.as_bytes()));
-        tags.next().is_some_and(|first| tags.any(|tag| tag != first))
+        !self.ranges.is_empty() || tags.next().is_some_and(|first| tags.any(|tag| tag != first))
     }
 
     /// Returns a transaction with only the requirements, reads and writes whose keys have a hash ring position that
@@ -257,6 +267,7 @@ impl Transaction {
         let has = |key: &Key| has(ring::position(key.as_bytes()));
         Self {
             requirements: self.requirements.iter().filter(|(key, _)| has(key)).cloned().collect(),
+            ranges: self.ranges.iter().filter(|range| has(&range.from)).cloned().collect(),
             reads: self.reads.iter().filter(|key| has(key)).cloned().collect(),
             mutations: self.mutations.iter().filter(|mutation| has(&mutation.key)).cloned().collect(),
             increments: self.increments.iter().filter(|increment| has(&increment.key)).cloned().collect(),
@@ -269,7 +280,7 @@ impl Transaction {
     /// transaction and holds its session.
     ///
     /// If the transaction has a topic command, the primary key is the partition's head key. Otherwise it is the first
-    /// key among the increments, writes, preconditions and reads, in that order.
+    /// key among the increments, writes, preconditions, reads and ranges, in that order.
     #[must_use]
     pub fn position(&self) -> Position {
         self.keys().next().map_or_default(|key| ring::position(key.as_bytes()))
@@ -281,6 +292,7 @@ impl Transaction {
     pub fn bytes(&self) -> usize {
         let values = self.mutations.iter().filter_map(|mutation| mutation.put.as_ref());
         self.topic.as_ref().map_or(0, |command| command.bytes_about())
+            + self.ranges.iter().map(|range| range.to.len()).sum::<usize>()
             + self
                 .keys()
                 .map(|key| key.as_bytes().len())
@@ -291,7 +303,7 @@ impl Transaction {
     /// Returns an upper bound on the encoded size of the transaction's requirements, reads and writes, in bytes.
     pub(crate) fn estimated_encoded_bytes(&self) -> usize {
         let bounds = if self.marker() == COMPUTED_WRITES_MARKER { 0 } else { Bounds::BYTES * self.increments.len() };
-        16 * self.keys().count() + self.bytes() + bounds
+        16 * self.keys().count() + self.bytes() + bounds + 16 * self.ranges.len()
     }
 
     /// Performs all validation that does not depend on the stored state.
@@ -304,11 +316,14 @@ impl Transaction {
             return Err(Error::invalid("the transaction is empty; require, read or write a key"));
         }
 
+        RangeRequirement::check_limits(&self.ranges)?;
+
         // Counting distinct keys requires building a set. Skip that if the three lists are too short to exceed the
         // limit together.
         let longest = self.requirements.len().max(self.reads.len()).max(self.written_keys().count());
         let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
-        if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
+        if longest > TRANSACTION_KEYS_MAX || (3 * longest + self.ranges.len() > TRANSACTION_KEYS_MAX && has_too_many())
+        {
             return Err(Error::invalid(format!(
                 "the transaction has more than {TRANSACTION_KEYS_MAX} keys, requirements or reads; split it"
             )));
@@ -371,6 +386,7 @@ impl Transaction {
     pub fn level(&self) -> Level {
         let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
         match &self.topic {
+            _ if !self.ranges.is_empty() => Level::RANGE_LOCKS,
             _ if self.has_expiring_increment() => Level::EXPIRING_INCREMENTS,
             _ if self.has_bounds() => Level::BOUNDED_INCREMENTS,
             Some(command) => command.action.level(),
@@ -390,8 +406,12 @@ impl Transaction {
 
     /// Encodes the transaction without its `session` field (the idempotency key).
     pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
-        // No transaction has 253 requirements, so a marker can't be mistaken for a requirement count. Transactions
+        // No transaction has 252 requirements, so a marker can't be mistaken for a requirement count. Transactions
         // without a marker keep the level 2 encoding.
+        if !self.ranges.is_empty() {
+            put_varint(out, RANGES_MARKER);
+            put_list(out, &self.ranges, |out, range| range.encode(out));
+        }
         if self.computes() {
             let marker = self.marker();
             put_varint(out, marker);
@@ -440,6 +460,15 @@ impl Transaction {
 
     pub(crate) fn decode_steps(reader: &mut Reader) -> Result<Self, CodecError> {
         let mut count = reader.varint()?;
+        let mut ranges = Vec::new();
+        if count == RANGES_MARKER {
+            ranges = reader.list(TRANSACTION_RANGES_MAX, RangeRequirement::decode)?;
+            if ranges.is_empty() {
+                return Err(CodecError("a range requirement"));
+            }
+            count = reader.varint()?;
+        }
+
         let mut increments = Vec::new();
         let mut topic = None;
         if let marker @ EXPIRING_INCREMENTS_MARKER..=COMPUTED_WRITES_MARKER = count {
@@ -466,7 +495,7 @@ impl Transaction {
             Ok(Mutation { key, put })
         })?;
 
-        Ok(Self { requirements, reads, mutations, increments, topic, session: None })
+        Ok(Self { requirements, ranges, reads, mutations, increments, topic, session: None })
     }
 }
 

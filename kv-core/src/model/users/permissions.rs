@@ -36,7 +36,7 @@ pub enum Need<'a> {
     Write(&'a [u8]),
     /// Permission to read the given key range. A single prefix must cover the whole range.
     ReadRange(&'a KeyRange),
-    /// Permission to read all keys of the given transaction, and to write the keys that it modifies.
+    /// Permission to read all keys and ranges of the given transaction, and to write the keys that it modifies.
     Transact(&'a Transaction),
     /// Permission to view the cluster's status and metrics.
     Monitor,
@@ -67,6 +67,7 @@ impl Rights {
             Need::ReadRange(range) => self.read.iter().chain(&self.write).any(|prefix| range.is_within(prefix)),
             Need::Transact(transaction) => {
                 transaction.keys().all(|key| self.allow(Need::Read(key.as_bytes())))
+                    && transaction.ranges.iter().all(|required| self.allow(Need::ReadRange(&required.range())))
                     && transaction.written_keys().all(|key| has(&self.write, key.as_bytes()))
                     && transaction.topic.iter().all(|command| has(&self.write, command.partition.prefix()))
             }

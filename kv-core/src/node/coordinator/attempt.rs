@@ -8,6 +8,10 @@
 //! each shard's lock queue: for its turn in the primary shard, and for its locks elsewhere. It then prepares the
 //! remaining shards as usual, without waiting.
 //!
+//! If the primary shard has one of the transaction's ranges, it is prepared like any other shard. Its keys are locked in
+//! the same step as the range. Otherwise two transactions could lock the same range, and each would block the other's
+//! `Decide`.
+//!
 //! Invariant: a waiting attempt holds only locks and turns at lower ring positions, so attempts can't deadlock.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +30,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         ring,
         shard_map::CheckedMap,
-        types::{Key, Position, Value},
+        types::{Key, Position, Revision, Value},
     },
     state::ShardState,
 };
@@ -68,7 +72,13 @@ impl CommitAttempt {
         // id, which would make the transaction undecided again after its locks were released.
         let arc = primary.filter(|state| state.is_undecided(&owner)).and_then(ShardState::arc);
         // Keys in the primary shard need no locks, because `Decide` checks and writes them in a single Raft entry.
-        let is_foreign = |position| arc.is_some_and(|arc| !arc.contains(position));
+        // A range does need one. A topic command can't run if its partition has locks, not even its own.
+        let has_range = |position| transaction.ranges.iter().any(|range| position_of(&range.from) == position);
+        let locks_primary =
+            arc.is_some_and(|arc| transaction.ranges.iter().any(|range| arc.contains(position_of(&range.from))));
+        let is_partition = |position| transaction.topic.is_some() && position == owner.primary && !has_range(position);
+        let needs_lock =
+            |position| arc.is_some_and(|arc| !arc.contains(position) || (locks_primary && !is_partition(position)));
         let read_bytes_max = TRANSACTION_BYTES_MAX.saturating_sub(transaction.bytes());
         let prepare = |part, on_conflict| Step::Prepare(Prepare { owner, part, read_bytes_max, on_conflict });
 
@@ -76,24 +86,27 @@ impl CommitAttempt {
         let mut hot_shards = BTreeSet::new();
         let mut waits = BTreeMap::new();
         if let Some(hot) = hot {
-            for position in transaction.keys().filter(|key| hot.contains(key)).map(position_of) {
+            let is_awaited = |key: &&Key| hot.contains(key) || arc.is_some_and(|arc| arc.contains(position_of(key)));
+            for position in transaction.keys().filter(is_awaited).map(position_of) {
                 let shard = shard_at(position);
-                if is_foreign(position) && hot_shards.insert(shard) {
-                    let part = transaction.part(|other| is_foreign(other) && shard_at(other) == shard);
+                if needs_lock(position) && hot_shards.insert(shard) {
+                    let part = transaction.part(|other| needs_lock(other) && shard_at(other) == shard);
                     waits.insert(position, prepare(part, OnConflict::Wait));
                 }
             }
 
             let mut keys = BTreeMap::new();
-            for (key, access) in transaction.accesses().filter(|(key, _)| !is_foreign(position_of(key))) {
+            for (key, access) in transaction.accesses().filter(|(key, _)| !needs_lock(position_of(key))) {
                 let strongest: &mut Access = keys.entry(key.clone()).or_insert(access);
                 *strongest = access.max(*strongest);
             }
-            waits.insert(owner.primary, Step::AwaitTurn(AwaitTurn { owner, keys: keys.into_iter().collect() }));
+            if !locks_primary {
+                waits.insert(owner.primary, Step::AwaitTurn(AwaitTurn { owner, keys: keys.into_iter().collect() }));
+            }
         }
 
         let is_cold = |position| hot_shards.is_empty() || !hot_shards.contains(&shard_at(position));
-        let cold = transaction.part(|position| is_foreign(position) && is_cold(position));
+        let cold = transaction.part(|position| needs_lock(position) && is_cold(position));
         let has_cold_keys = cold.keys().next().is_some();
         let last = has_cold_keys.then(|| prepare(cold, OnConflict::Refuse));
 
@@ -145,11 +158,13 @@ impl CommitAttempt {
             // The shard's index of a requirement or write refers to its part, but the client needs the index in the
             // whole transaction.
             Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current })) => {
-                let unmet = part.requirements.get(requirement);
-                let requirement = whole.requirements.iter().position(|required| Some(required) == unmet);
-                self.mark_aborted(
-                    requirement.map_or(AbortReason::Aborted, |requirement| AbortReason::Unmet { requirement, current }),
-                );
+                self.mark_aborted(unmet_in_whole(whole, part, requirement, current));
+            }
+            Ok(StepAnswer::RangeChanged(index, granted)) => {
+                self.mark_aborted(unmet_in_whole(whole, part, part.requirements.len() + index, Revision(0)));
+                if granted.iter().map(|one| &one.key).eq(keys.iter().copied()) {
+                    return self.record_locks(whole, granted, budget_bytes);
+                }
             }
             Ok(StepAnswer::NotGranted(AbortReason::Rejected(write))) => {
                 self.mark_aborted(write.in_whole(part, whole).map_or(AbortReason::Aborted, AbortReason::Rejected));
@@ -288,4 +303,16 @@ impl CommitAttempt {
 
 pub(super) fn position_of(key: &Key) -> Position {
     ring::position(key.as_bytes())
+}
+
+/// Returns the reason to report if the requirement with the given `index` in `part` didn't hold.
+fn unmet_in_whole(whole: &Transaction, part: &Transaction, index: usize, current: Revision) -> AbortReason {
+    let requirement = match index.checked_sub(part.requirements.len()) {
+        None => whole.requirements.iter().position(|required| *required == part.requirements[index]),
+        Some(index) => {
+            let at = whole.ranges.iter().position(|range| Some(range) == part.ranges.get(index));
+            at.map(|at| whole.requirements.len() + at)
+        }
+    };
+    requirement.map_or(AbortReason::Aborted, |requirement| AbortReason::Unmet { requirement, current })
 }

@@ -6,13 +6,17 @@ use super::{
     backups::{RESTORE_OVER, check_readable, restoring_error},
     cold::{ColdGet, age_after_fetch, begin_fetch},
     proposals::CommandWaiter,
+    ranges::RangeCheck,
     reads::{Read, Target, Waiter},
     refusals::{check_row, hint, not_serving},
 };
 use crate::{
     model::{
         backup::BackupAnswer,
-        command::{ClusterOutcome, Command, CommandOutcome, Transaction, two_phase::Step},
+        command::{
+            ClusterOutcome, Command, CommandOutcome, Transaction,
+            two_phase::{Step, StepAnswer},
+        },
         error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         types::{Entry, Revision, Time, Token},
     },
@@ -100,6 +104,15 @@ impl Requests {
             };
 
             let mut result = answer_of(outcome, token, consensus, cx);
+            if let (Command::Step(step), Ok(Answer::Stepped(answer))) = (command, &mut result)
+                && let (Step::Prepare(prepare), StepAnswer::Granted(granted)) = (&**step, &mut **answer)
+                && !prepare.part.ranges.is_empty()
+            {
+                let check = Target::Check(Box::new(RangeCheck::new(prepare, std::mem::take(granted))));
+                let read = Read::new(request, check, Consistency::Linearizable, waiting.deadline);
+                self.ranges.queue_confirmed(read, index, None);
+                continue;
+            }
             match met {
                 Ok(Some(entry)) => {
                     result = result.map_err(|error| error.with(|detail| detail.current_entry = Some(entry)));
@@ -456,7 +469,11 @@ impl Requests {
         machine: &mut Machine,
         cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
-        self.ranges.answer(&mut self.reads, consensus, machine, cx)
+        let answered = self.ranges.answer(&mut self.reads, consensus, machine, cx);
+        for (owner, unmet) in self.ranges.unmet.drain(..) {
+            self.blocked.queue.record_unmet_range(&owner, &unmet, cx);
+        }
+        answered
     }
 
     /// Returns whether a scan or watch request is ready to be served as soon as an event loop turn has budget for it.

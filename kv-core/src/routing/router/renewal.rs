@@ -19,12 +19,13 @@ pub fn renews_key(action: &Action, condition: &Condition, return_previous: bool)
 /// Returns whether a transaction only extends the visibility timeouts of claimed messages.
 #[must_use]
 pub fn renews_deliveries(transaction: &Transaction) -> bool {
-    let Transaction { requirements, reads, mutations, increments, topic: Some(command), session: _ } = transaction
+    let Transaction { requirements, ranges, reads, mutations, increments, topic: Some(command), session: _ } =
+        transaction
     else {
         return false;
     };
     let TopicAction::Ack(_, settlements) = &command.action else { return false };
-    let has_keys = requirements.len() + reads.len() + mutations.len() + increments.len() > 0;
+    let has_keys = requirements.len() + ranges.len() + reads.len() + mutations.len() + increments.len() > 0;
     !has_keys && settlements.iter().all(|settlement| matches!(settlement.verdict, Verdict::Extend(_)))
 }
 

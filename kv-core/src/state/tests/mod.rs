@@ -9,6 +9,7 @@ mod dropped;
 mod gaps;
 mod golden;
 mod model;
+mod range_locks;
 mod rejected_writes;
 mod replicas;
 mod restores;

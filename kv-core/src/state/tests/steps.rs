@@ -134,8 +134,14 @@ fn the_limit_on_lock_bytes_bounds_the_readers_of_a_key() {
 
 #[test]
 fn an_additional_lock_record_must_hold_a_read_lock_with_the_revision_in_its_key() {
-    let lock =
-        KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent: Intent::Keep, is_additional: true };
+    let lock = KeyLock {
+        key: name(7),
+        owner: owner(3),
+        revision: Revision(4),
+        intent: Intent::Keep,
+        is_additional: true,
+        range_end: None,
+    };
     let (key, record) = lock.record();
     assert_eq!(KeyLock::decode(&key, record.clone()), Ok(lock.clone()));
     assert!(KeyLock::decode(&key.slice(..9), record.clone()).is_err());
@@ -195,10 +201,17 @@ fn stored_records_match_golden_bytes() {
     let owned = "0100000000000000000000000000000002000000000000000103";
     let intent = Intent::Put(Value::new("v").unwrap(), Ttl::from_millis(5).ok().into());
     let (key, record) =
-        KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent, is_additional: false }.record();
+        KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent, is_additional: false, range_end: None }
+            .record();
     assert_eq!((&key[..], hex(&record)), (&b"l7"[..], format!("{owned}04020576")));
-    let reader =
-        KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent: Intent::Keep, is_additional: true };
+    let reader = KeyLock {
+        key: name(7),
+        owner: owner(3),
+        revision: Revision(4),
+        intent: Intent::Keep,
+        is_additional: true,
+        range_end: None,
+    };
     let (key, record) = reader.record();
     assert_eq!((hex(&key), hex(&record)), ("72000000000000000437".to_owned(), format!("{owned}0400")));
     let lock = LockId { position: Position(2), revision: Revision(3) };

@@ -9,6 +9,9 @@
 //! most one lock of either kind. A lock is stored under its key alone if that record is free. Only a reader that finds
 //! the record taken gets an *additional* record, so an uncontended key reuses one record key.
 //!
+//! A *range lock* is part of the lock on the range's lower bound. It therefore has no id or record of its own, and is
+//! released, recovered and moved by a split together with that lock.
+//!
 //! Invariant: no operation on a key visits all of its readers, because there can be thousands.
 
 use std::{
@@ -20,9 +23,9 @@ use bytes::Bytes;
 
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_u8, put_varint},
+        codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
         command::{
-            Lifetime, Transaction,
+            Lifetime, RangeRequirement, Transaction,
             transaction::Access,
             two_phase::{LockId, TransactionId},
         },
@@ -45,10 +48,16 @@ use crate::{
 pub const LOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Fixed overhead in bytes that each lock counts towards `LOCK_BYTES_MAX`, in addition to its key and value.
 pub const LOCK_BYTES: usize = 256;
+/// Maximum number of range locks in one hash tag, all of which a write to that tag is compared with. A transaction that
+/// would exceed it is aborted.
+pub const TAG_RANGE_LOCKS_MAX: usize = 256;
 /// Maximum number of locks in a shard's commit list. The list holds the locks in other shards that belong to
 /// transactions which this shard committed as their primary shard. While the list is full, the shard aborts the
 /// cross-shard transactions for which it is the primary shard.
 pub const COMMIT_LIST_LOCKS_MAX: usize = 65_536;
+
+/// In a lock's record, the tag of the range's upper bound, which precedes the intent. No intent has this tag.
+const RANGE_TAG: u8 = 4;
 
 /// A cross-shard transaction's lock on a single key. The key does not have to exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +73,9 @@ pub struct KeyLock {
     /// Whether this is a read lock that is stored under its revision and key, because another reader had the key's own
     /// lock record.
     pub is_additional: bool,
+    /// If set, the transaction also has a read lock on all keys from `key` up to this exclusive bound, whether or not
+    /// they exist. All of them have the hash tag of `key`.
+    pub range_end: Option<Bytes>,
 }
 
 /// The pending change that a lock applies to its key if the transaction commits.
@@ -91,6 +103,10 @@ impl KeyLock {
         let mut out = Vec::with_capacity(self.bytes());
         self.owner.encode(&mut out);
         put_varint(&mut out, self.revision.0);
+        if let Some(end) = &self.range_end {
+            put_u8(&mut out, RANGE_TAG);
+            put_bytes(&mut out, end);
+        }
         match &self.intent {
             Intent::Keep => put_u8(&mut out, 0),
             Intent::Delete => put_u8(&mut out, 1),
@@ -122,7 +138,11 @@ impl KeyLock {
         let mut reader = Reader::new(record);
         let owner = TransactionId::decode(&mut reader)?;
         let revision = Revision(reader.varint()?);
-        let intent = match reader.u8()? {
+        let (range_end, tag) = match reader.u8()? {
+            RANGE_TAG => (Some(reader.bytes()?), reader.u8()?),
+            tag => (None, tag),
+        };
+        let intent = match tag {
             0 => reader.finish().map(|()| Intent::Keep)?,
             1 => reader.finish().map(|()| Intent::Delete)?,
             2 => {
@@ -142,12 +162,17 @@ impl KeyLock {
             _ => return Err(NO_LOCK),
         };
         let key = Key::new(record_key.slice_ref(name)).map_err(|_| NO_LOCK)?;
-        Ok(Self { key, owner, revision, intent, is_additional })
+        Ok(Self { key, owner, revision, intent, is_additional, range_end })
     }
 
     pub(crate) fn bytes(&self) -> usize {
         let value = if let Intent::Put(value, _) = &self.intent { value.as_bytes().len() } else { 0 };
-        LOCK_BYTES + self.key.as_bytes().len() + value
+        LOCK_BYTES + self.key.as_bytes().len() + value + self.range_end.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Returns whether `key` is in the lock's range.
+    fn covers(&self, key: &Key) -> bool {
+        *key >= self.key && self.range_end.as_ref().is_some_and(|end| key.as_bytes() < end)
     }
 }
 
@@ -161,6 +186,9 @@ pub(crate) struct Locks {
     additional: BTreeMap<Bytes, BTreeMap<TransactionId, KeyLock>>,
     /// The key and the owner of every lock.
     by_id: BTreeMap<LockId, (Bytes, TransactionId)>,
+    /// A copy of each lock that has a range. The copies are read locks, because an intent only concerns the lock's own
+    /// key.
+    ranges: BTreeMap<LockId, KeyLock>,
     bytes: usize,
     commit_list: BTreeSet<(Position, LockId)>,
 }
@@ -179,6 +207,9 @@ impl Locks {
         let name = lock.key.as_bytes().clone();
         self.bytes += lock.bytes();
         self.by_id.insert(lock.id(), (name.clone(), lock.owner));
+        if lock.range_end.is_some() {
+            self.ranges.insert(lock.id(), KeyLock { intent: Intent::Keep, ..lock.clone() });
+        }
         let replaced = if lock.is_additional {
             self.additional.entry(name).or_default().insert(lock.owner, lock)
         } else {
@@ -195,6 +226,7 @@ impl Locks {
         };
         if let Some(lock) = lock {
             self.by_id.remove(&lock.id());
+            self.ranges.remove(&lock.id());
             self.bytes -= lock.bytes();
         } else if let Some(listed) = parse_commit_list_key(key) {
             self.commit_list.remove(&listed);
@@ -226,18 +258,40 @@ impl Locks {
         self.by_key.is_empty() && self.additional.is_empty()
     }
 
-    /// Returns the write lock on `key`, or one of its read locks. Returns `None` if the key is not locked.
+    /// Returns the write lock on `key`, or one of its read or range locks. Returns `None` if the key is not locked.
     #[inline]
     pub(crate) fn of(&self, key: &Key) -> Option<&KeyLock> {
         if self.is_empty() { None } else { self.conflicting(key, true).next() }
     }
 
-    /// Iterates over the locks that conflict with an access to `key`. An exclusive access conflicts with every lock,
-    /// and any other access only with a write lock.
+    /// Iterates over the locks that conflict with an access to `key`. An exclusive access conflicts with every lock
+    /// on the key or on a range around it, and any other access only with a write lock.
     pub(crate) fn conflicting(&self, key: &Key, is_exclusive: bool) -> impl Iterator<Item = &KeyLock> + use<'_> {
         let first = self.by_key.get(key.as_bytes()).filter(|lock| is_exclusive || lock.intent != Intent::Keep);
         let additional = self.additional.get(key.as_bytes()).filter(|_| is_exclusive);
-        first.into_iter().chain(additional.into_iter().flat_map(BTreeMap::values))
+        let may_be_covered = is_exclusive && !self.ranges.is_empty();
+        let ranges = may_be_covered.then(|| {
+            let key = key.clone();
+            self.ranges_in_tag_of(&key).filter(move |lock| lock.covers(&key))
+        });
+        first.into_iter().chain(additional.into_iter().flat_map(BTreeMap::values)).chain(ranges.into_iter().flatten())
+    }
+
+    /// Iterates over the range locks at the hash ring position of `key`.
+    fn ranges_in_tag_of(&self, key: &Key) -> impl Iterator<Item = &KeyLock> + use<'_> {
+        let position = ring::position(key.as_bytes());
+        let id = |revision| LockId { position, revision: Revision(revision) };
+        self.ranges.range(id(0)..=id(u64::MAX)).map(|(_, lock)| lock)
+    }
+
+    /// Returns whether `owner` may lock all of `ranges`: no other transaction has a write lock in them, and their hash
+    /// tags stay within [`TAG_RANGE_LOCKS_MAX`].
+    pub(super) fn may_lock_ranges(&self, ranges: &[RangeRequirement], owner: &TransactionId) -> bool {
+        ranges.iter().all(|required| {
+            let others = self.ranges_in_tag_of(&required.from).filter(|lock| lock.owner != *owner).count();
+            others + ranges.len() <= TAG_RANGE_LOCKS_MAX
+                && self.write_locks_within(&required.range()).all(|lock| lock.owner == *owner)
+        })
     }
 
     /// Iterates over the locks that `owner` holds on the key `name`. There is at most one, unless the state is corrupt.
@@ -301,7 +355,7 @@ impl Locks {
     }
 
     /// Iterates over the write locks on keys in `range`, in ascending key order.
-    pub(crate) fn write_locks_within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyLock> {
+    pub(crate) fn write_locks_within(&self, range: &KeyRange) -> impl Iterator<Item = &KeyLock> {
         let locks = self.by_key.range::<[u8], _>((Bound::Included(&range.from[..]), Bound::Unbounded));
         locks
             .take_while(|(key, _)| range.contains(key))
@@ -329,11 +383,12 @@ impl Locks {
         owner: TransactionId,
         revision: Revision,
         intent: Intent,
+        range_end: Option<Bytes>,
     ) {
-        let conflict = self.conflicting(key, intent != Intent::Keep).next();
+        let conflict = self.conflicting(key, intent != Intent::Keep).find(|lock| lock.owner != owner);
         assert!(conflict.is_none(), "a key has one write lock, or only read locks");
         let is_additional = self.by_key.contains_key(key.as_bytes());
-        let lock = KeyLock { key: key.clone(), owner, revision, intent, is_additional };
+        let lock = KeyLock { key: key.clone(), owner, revision, intent, is_additional, range_end };
         let (record_key, record) = lock.record();
         records.set(&record_key, Some(&record));
         self.restore(&record_key, record).expect("the record was just encoded, and its owner had no lock on the key");

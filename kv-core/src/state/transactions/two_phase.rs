@@ -98,6 +98,7 @@ impl Participant<'_> {
             self.locks.conflicting(key, access.is_exclusive(level)).any(|lock| lock.owner != *owner)
         });
         if is_taken
+            || !self.locks.may_lock_ranges(&part.ranges, owner)
             || !self
                 .locks
                 .has_capacity(LOCK_BYTES * keys.len() + part.bytes() + counter::BYTES_MAX * part.increments.len())
@@ -156,7 +157,9 @@ impl Participant<'_> {
             let revision = held.unwrap_or_else(|| {
                 point!(ReadLockShared if self.locks.of(&key).is_some());
                 let revision = self.writer.header.next_revision();
-                self.locks.lock(&mut self.writer.memtables.active, &key, *owner, revision, intent);
+                let range_end = part.ranges.iter().filter(|range| range.from == key).map(|range| &range.to).max();
+                point!(RangeLocked if range_end.is_some());
+                self.locks.lock(&mut self.writer.memtables.active, &key, *owner, revision, intent, range_end.cloned());
                 revision
             });
             GrantedLock { key, revision, is_written, entry }

@@ -10,13 +10,14 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use kv_core::{
+    command::{RangeDigest, RangeRequirement},
     error::{Error, ErrorKind},
     io::{Consistency, Operation},
     range::KeyRange,
     scan::{Found, Page, PageRequest, Scan, ScanMerger},
-    types::UserId,
+    types::{Key, UserId},
 };
-use kv_proto::{limits::DEADLINE_DEFAULT, v1};
+use kv_proto::{convert::range_requirement_to_wire, limits::DEADLINE_DEFAULT, v1};
 use tokio::{
     sync::Notify,
     task::JoinSet,
@@ -54,7 +55,7 @@ const STALLED_RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An open scan: its stream of result pages and the snapshot that it reads, if any.
 pub(crate) struct ScanPages {
-    /// The stream of result pages. Pages are never empty, and the stream ends after an error.
+    /// The stream of result pages. Only a page with a requirement is empty, and the stream ends after an error.
     pub(crate) pages: BoxStream<'static, Result<v1::ScanResponse, Error>>,
     /// The snapshot that the scan reads, if any. A snapshot opened by the scan itself is closed once both this
     /// reference and `pages` are dropped.
@@ -74,6 +75,8 @@ struct OpenScan {
     /// The requested scan and its limit on entries, for starting over.
     request: (Scan, Option<u64>),
     merge: ScanMerger,
+    /// The entries returned so far and the last one's key, if the scan has yet to send its range requirement.
+    returned: Option<(RangeDigest, Option<Key>)>,
     state: ScanSource,
     /// The task that [renews](renew) the scan's snapshot, if the scan reads one.
     renewal: JoinSet<Error>,
@@ -98,7 +101,11 @@ pub(super) async fn open(
 ) -> Result<ScanPages, Error> {
     let shared = &gateway.shared;
     let limit = request.limit;
+    let wants_requirement = request.requirement;
     let (scan, consistency) = scan_from_wire(request)?;
+    if wants_requirement {
+        RangeRequirement::new(scan.range.clone(), RangeDigest::default())?;
+    }
     let merge = merger(shared, &scan, limit)?;
     let connection = gateway.connection_of(&caller);
     let (reader, revoked, mut audit_line) =
@@ -130,6 +137,7 @@ pub(super) async fn open(
         gateway: gateway.clone(),
         request: (scan, limit),
         merge,
+        returned: wants_requirement.then(Default::default),
         memory: ScanMemory::new(&connection),
         renewal,
         progress,
@@ -185,11 +193,25 @@ impl Source for OpenScan {
 
             let counted = shared.metrics.requests.call(Method::Scan);
             let entries = counted.finish(self.next_page().await)?;
+            if let (Some((digest, last)), Some(found)) = (&mut self.returned, entries.last()) {
+                entries.iter().for_each(|found| digest.add(found.entry.revision));
+                *last = Some(found.key.clone());
+                RangeRequirement::new(self.request.0.range.clone(), *digest)?;
+            }
             if !entries.is_empty() {
-                return Ok(Some(v1::ScanResponse { entries: found_to_wire(entries) }));
+                return Ok(Some(v1::ScanResponse { entries: found_to_wire(entries), requirement: None }));
             }
         }
-        Ok(None)
+
+        let Some((digest, last)) = self.returned.take() else { return Ok(None) };
+        let (Scan { range, reverse, .. }, limit) = self.request.clone();
+        let range = match (limit == Some(digest.count() as u64), last) {
+            (false, _) => range,
+            (true, Some(last)) => RangeRequirement::scanned(range, last.as_bytes(), reverse),
+            (true, None) => KeyRange { to: Some(range.from.clone()), ..range },
+        };
+        let requirement = range_requirement_to_wire(&RangeRequirement::new(range, digest)?);
+        Ok(Some(v1::ScanResponse { entries: Vec::new(), requirement: Some(requirement) }))
     }
 
     fn end(&mut self, error: Option<&Error>) {

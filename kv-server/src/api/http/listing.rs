@@ -16,8 +16,11 @@ use axum::{
 };
 use futures_util::StreamExt;
 use kv_core::{
+    command::{RangeDigest, RangeRequirement},
     error::{Error, ErrorKind},
+    scan::Scan,
     snapshot::SnapshotId,
+    types::Revision,
 };
 use kv_proto::{
     limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
@@ -27,7 +30,10 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::{call::Call, json, problem::Problem, query::quoted};
-use crate::api::gateway::ScanPages;
+use crate::{
+    api::{gateway::ScanPages, json::object::Object},
+    convert::scan_from_wire,
+};
 
 /// Default and maximum value of `limit`, the number of entries in a listing page.
 const ENTRIES_MAX: usize = 1_000;
@@ -43,6 +49,9 @@ struct Page<'a> {
     entries: Vec<json::Entry<'a>>,
     /// The URL of the next page, or `None` on the last page.
     next: Option<String>,
+    /// An item for a transaction's `require_range` that holds as long as this page would be the same.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    requirement: Option<Object>,
 }
 
 /// Handles a GET or HEAD request without a key, by returning one page of a listing.
@@ -50,7 +59,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let query = &call.query;
     query.allow(
         "a listing",
-        &["prefix", "from", "to", "after", "limit", "reverse", "keys_only", "consistency", "snapshot"],
+        &["prefix", "from", "to", "after", "limit", "reverse", "keys_only", "consistency", "snapshot", "requirement"],
     )?;
     let limit = query.read("limit", |text| {
         let limit = text.trim().parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
@@ -77,9 +86,15 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
         age_ms_max,
         after: query.bytes("after").unwrap_or_default(),
         snapshot: id.map_or_default(|id| id.to_string()),
+        requirement: false,
     };
 
     let refused = |error| Problem::of_read(query.explain_oversized_bound(&["prefix", "from", "to", "after"], error));
+    let required =
+        query.switch("requirement")?.then(|| scan_from_wire(request.clone())).transpose().map_err(refused)?;
+    if let Some((scan, _)) = &required {
+        RangeRequirement::new(scan.range.clone(), RangeDigest::default())?;
+    }
     let mut scan = call.gateway.scan(call.caller.clone(), DEADLINE_DEFAULT, request).await.map_err(refused)?;
     let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "timed out before the page was complete; lower `limit`"));
     let collected = timeout(DEADLINE_MAX, collect(&mut scan, limit)).await.unwrap_or_else(late);
@@ -101,13 +116,25 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
 
     let path = if is_proxied(call.head) { "" } else { "/v1/keys" };
     let next = entries.last().filter(|_| has_more).map(|last| format!("{path}?{}", call.query.with_after(&last.key)));
+    let requirement = required.map(|(scan, _)| requirement(scan, &entries, has_more)).transpose()?;
     let entries = entries.iter().map(|v1::KeyEntry { key, revision, value, ttl_ms }| json::Entry {
         key,
         value: (!keys_only).then_some(value),
         revision: *revision,
         ttl_ms: *ttl_ms,
     });
-    Ok(json::response(&Page { entries: entries.collect(), next }))
+    Ok(json::response(&Page { entries: entries.collect(), next, requirement }))
+}
+
+/// Returns the range requirement for one page of `scan`, as JSON.
+fn requirement(Scan { range, reverse, .. }: Scan, entries: &[v1::KeyEntry], has_more: bool) -> Result<Object, Error> {
+    let range = match entries.last().filter(|_| has_more) {
+        Some(last) => RangeRequirement::scanned(range, &last.key, reverse),
+        None => range,
+    };
+    let digest = entries.iter().map(|entry| Revision(entry.revision)).collect();
+    let RangeRequirement { from, to, digest } = RangeRequirement::new(range, digest)?;
+    Ok(Object::default().bytes("from", Some(from.as_bytes())).bytes("to", Some(&to)).with("digest", digest.to_string()))
 }
 
 fn is_proxied(head: &Parts) -> bool {

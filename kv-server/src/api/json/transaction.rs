@@ -1,7 +1,7 @@
 //! Parses a JSON transaction and serializes its result. A standalone call on a key has the same fields as the
 //! transaction step of the same name.
 
-use kv_client::{Committed, Entry, Revision, Step, Transaction, topics::Topic};
+use kv_client::{Committed, Entry, Keys, Revision, Step, Transaction, topics::Topic};
 use kv_common::text;
 use serde_json::Value;
 
@@ -28,8 +28,9 @@ pub(crate) fn read(
     };
 
     // The revisions in the response follow this order.
-    let lists: [(&str, AddStep<'_>); 6] = [
+    let lists: [(&str, AddStep<'_>); 7] = [
         ("require", &|transaction, step| add(transaction, step, require)),
+        ("require_range", &|transaction, step| Ok(transaction.step(Ok(require_range(step)?)))),
         ("get", &|transaction, step| add(transaction, step, |key, _| Ok(Step::get(key)?))),
         ("put", &|transaction, step| add(transaction, step, put)),
         ("delete", &|transaction, step| add(transaction, step, |key, _| Ok(Step::delete(key)?))),
@@ -64,6 +65,13 @@ fn add(
 fn require(key: &[u8], fields: &mut Params) -> Result<Step> {
     let revision = fields.decimal("revision")?.ok_or_else(|| missing("revision"))?;
     Ok(Step::require(key, Revision(revision))?)
+}
+
+fn require_range(fields: &mut Params) -> Result<Step> {
+    let keys = Keys::prefix(fields.bytes("prefix")?.unwrap_or_default());
+    let keys = fields.bytes("from")?.into_iter().fold(keys, Keys::from);
+    let keys = fields.bytes("to")?.into_iter().fold(keys, Keys::to);
+    Ok(Step::require_range(keys, fields.text("digest")?.as_deref())?)
 }
 
 fn put(key: &[u8], fields: &mut Params) -> Result<Step> {

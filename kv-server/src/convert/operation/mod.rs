@@ -20,8 +20,8 @@ use kv_proto::{
     convert::{
         changes_request_from_wire, changes_to_wire, durability_from_wire, entry_to_wire, error_to_wire,
         execution_from_wire, increment_from_wire, page_request_from_wire, page_to_wire, partition_from_wire,
-        session_from_wire, snapshot_answer_to_wire, token_from_wire, token_to_wire, transacted_to_wire,
-        transaction_from_wire, ttl_if_set, wait_from_wire,
+        range_requirement_from_wire, session_from_wire, snapshot_answer_to_wire, token_from_wire, token_to_wire,
+        transacted_to_wire, transaction_from_wire, ttl_if_set, wait_from_wire,
     },
     methods::Method,
     v1::{self, op, previous, result},
@@ -238,14 +238,14 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
         Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
         Call::Renew(renew) => Some(&renew.key),
         Call::Increment(add) => Some(if add.key.is_empty() { &add.bounded_key } else { &add.key }),
-        Call::Transact(request) => primary_key(request),
+        Call::Transact(request) => return position_of_transaction(request),
         Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
         Call::Execute(request) => match (&request.topic, request.increments.first()) {
             (Some(command), _) => return position_of_partition(&command.partition),
             (None, Some(add)) => {
                 [&add.key, &add.bounded_key, &add.expiring_key].into_iter().find(|key| !key.is_empty())
             }
-            (None, None) => request.transaction.as_ref().and_then(primary_key),
+            (None, None) => return request.transaction.as_ref().map_or(Ok(Position(0)), position_of_transaction),
         },
         Call::AwaitMessages(wait) => return position_of_partition(&wait.partition),
         Call::Page(page) => return Ok(page_request_from_wire(page.clone())?.arc.first),
@@ -256,10 +256,14 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
     Ok(key.map_or_default(|key| position(key)))
 }
 
-fn primary_key(request: &v1::TransactRequest) -> Option<&bytes::Bytes> {
-    let required = request.requirements.first().map(|requirement| &requirement.key);
+fn position_of_transaction(request: &v1::TransactRequest) -> Result<Position, Error> {
+    let first = request.requirements.first();
+    let required = first.filter(|requirement| requirement.range.is_none()).map(|requirement| &requirement.key);
     let written = request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
-    written.or(required).or(request.reads.first())
+    match (written.or(required).or(request.reads.first()), first.and_then(|requirement| requirement.range.as_ref())) {
+        (None, Some(range)) => Ok(position(range_requirement_from_wire(range.clone())?.from.as_bytes())),
+        (key, _) => Ok(key.map_or_default(|key| position(key))),
+    }
 }
 
 fn position_of_partition(partition: &Option<v1::TopicPartition>) -> Result<Position, Error> {

@@ -82,7 +82,7 @@ fn changes() -> Box<Changes> {
 
 fn transaction() -> v1::TransactRequest {
     v1::TransactRequest {
-        requirements: vec![v1::Requirement { key: "{t}1".into(), revision: 3 }],
+        requirements: vec![v1::Requirement { key: "{t}1".into(), revision: 3, range: None }],
         reads: vec!["{t}2".into()],
         mutations: vec![v1::Mutation { key: "{t}3".into(), value: "v".into(), ttl_ms: 9, ..Default::default() }],
         session: Some(v1::SessionStamp { session: 1, sequence: 2, floor: 1 }),

@@ -3,6 +3,7 @@
 use fastrand::Rng;
 use kv_core::command::{Increment, counter::Bounds};
 use kv_core::{
+    command::RangeRequirement,
     command::{
         Lifetime, Mutation, Transaction,
         transaction::Access,
@@ -12,6 +13,7 @@ use kv_core::{
         },
     },
     error::ErrorKind,
+    range::KeyRange,
     types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, Ttl, UserId, Value},
 };
 
@@ -28,6 +30,10 @@ pub(super) fn step(random: &mut Rng) -> Step {
     };
     let transaction = Transaction {
         requirements: some(random, |random| (key(random), Revision(random.u64(..)))),
+        ranges: some(random, |random| {
+            let digest = some(random, |random| Revision(random.u64(..))).into_iter().collect();
+            RangeRequirement::new(KeyRange::prefix(b"{tag}"), digest).unwrap()
+        }),
         reads: some(random, key),
         mutations: some(random, mutation),
         increments: some(random, |random| {
@@ -67,7 +73,8 @@ pub(super) fn step(random: &mut Rng) -> Step {
 }
 
 pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
-    let decision = match random.u32(..9) {
+    let decision = match random.u32(..10) {
+        9 => return Ok(StepAnswer::RangeChanged(random.usize(..16), some(random, granted))),
         8 => return Ok(StepAnswer::Queued),
         7 => return Ok(StepAnswer::Contended(key(random))),
         0 => return Ok(StepAnswer::Granted(some(random, granted))),

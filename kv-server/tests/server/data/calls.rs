@@ -53,7 +53,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     let stamp = |sequence| Some(v1::SessionStamp { session, sequence, floor: 1 });
     let mutation = |key: &'static str| v1::Mutation { key: key.into(), value: "v".into(), ..Default::default() };
     let transaction = |session| v1::TransactRequest {
-        requirements: vec![v1::Requirement { key: "{a}1".into(), revision: 0 }],
+        requirements: vec![v1::Requirement { key: "{a}1".into(), revision: 0, range: None }],
         reads: vec![key.clone(), "{a}1".into()],
         mutations: vec![mutation("{a}1"), mutation("{a}2")],
         session,

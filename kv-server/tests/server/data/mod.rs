@@ -4,6 +4,7 @@
 mod calls;
 mod compression;
 mod files;
+mod range_requirements;
 mod rejected_writes;
 mod scans;
 mod sessions;

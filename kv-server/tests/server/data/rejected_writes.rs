@@ -154,4 +154,7 @@ async fn a_cluster_that_is_held_at_level_6_rejects_expiring_increments() {
     let mut kv = node(&cluster, 1).await;
     let quota = v1::Addition { expiring_key: "quota".into(), ..Default::default() };
     assert_invalid(&kv.execute(expiring(quota)).await.unwrap_err(), "needs level 7");
+    let empty = kv_client::Transaction::new().require_empty(kv_client::Keys::prefix("{shop}")).put("a", "");
+    let error = cluster.client().await.unwrap().transact(empty).await.unwrap_err();
+    assert!(error.message().contains("needs level 7"), "{error}");
 }

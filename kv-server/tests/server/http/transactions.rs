@@ -261,3 +261,21 @@ async fn the_transaction_of_the_manual_counts_once_however_often_it_is_sent() {
     assert_eq!(statuses, [200, 412, 412]);
     assert_eq!(count().await, "2");
 }
+
+#[tokio::test]
+async fn a_listing_returns_a_requirement_for_its_page() {
+    let (_cluster, caller) = start(1).await;
+    for name in ["a", "c", "e"] {
+        caller.put(&format!("%7Bt%7D{name}"), "").await;
+    }
+    let first = caller.ask("GET /v1/keys?prefix=%7Bt%7D&limit=2&requirement").await.expect(200).json();
+    let second = caller.ask(&format!("GET {}", first["next"].as_str().unwrap())).await.expect(200).json();
+    let unchanged = |page: &Value| transact(&caller, json!({"require_range": [page["requirement"]]}));
+    unchanged(&first).await.expect(200);
+    unchanged(&second).await.expect(200);
+
+    caller.put("%7Bt%7Dd", "").await;
+    unchanged(&first).await.expect(200);
+    unchanged(&second).await.assert_refused(412, "has changed since it was scanned");
+    caller.ask("GET /v1/keys?prefix=t&requirement").await.assert_refused(400, "within one hash tag");
+}

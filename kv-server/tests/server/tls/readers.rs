@@ -120,7 +120,7 @@ async fn the_audit_names_ranges_and_each_key_of_a_transaction() {
     let transact = |read: &'static str, revision| {
         let put = v1::Mutation { key: "a/{t}1".into(), value: "precious".into(), ..Default::default() };
         let delete = v1::Mutation { key: "a/{t}2".into(), delete: true, ..Default::default() };
-        let requirements = vec![v1::Requirement { key: read.into(), revision }];
+        let requirements = vec![v1::Requirement { key: read.into(), revision, range: None }];
         app.request(v1::TransactRequest { requirements, mutations: vec![put, delete], ..Default::default() })
     };
     kv.transact(transact("a/{t}3", 0)).await.unwrap();

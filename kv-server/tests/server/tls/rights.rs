@@ -318,7 +318,7 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
 
     let transact = |required: &'static str, read: &'static str, written: &[&'static str]| {
         Operation::Transact(v1::TransactRequest {
-            requirements: vec![v1::Requirement { key: required.into(), revision: 0 }],
+            requirements: vec![v1::Requirement { key: required.into(), revision: 0, range: None }],
             reads: vec![read.into()],
             mutations: written.iter().map(|key| v1::Mutation { key: (*key).into(), ..Default::default() }).collect(),
             session: None,

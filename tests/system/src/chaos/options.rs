@@ -56,8 +56,9 @@ pub(crate) struct Options {
     /// can also add transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub(crate) workload: String,
-    /// Also run six workloads that check invariants rather than linearizability: bank transfers and counters, sales
-    /// with bounded increments, transactions that read one key, watches, locks with fencing, and key expiry.
+    /// Also run seven workloads that check invariants rather than linearizability: bank transfers and counters, sales
+    /// with bounded increments, transactions that read one key or scan a range, watches, locks with fencing, and key
+    /// expiry.
     ///
     /// The calls of these workloads don't appear in the history or the HTML report. The workloads ignore --tasks,
     /// --pause-ms and --keys, and --patient doesn't count their failed calls as violations.

@@ -106,9 +106,9 @@ pub(crate) struct Arguments {
     #[arg(long, default_value = "mixed")]
     workload: String,
     /// With --cluster: also check bank transfers and counters, sales with bounded increments, transactions that read
-    /// one key, watches, locks with fencing, and key expiry.
+    /// one key or scan a range, watches, locks with fencing, and key expiry.
     ///
-    /// These six workloads check invariants rather than linearizability. Their calls are not saved in FILE, so they
+    /// These seven workloads check invariants rather than linearizability. Their calls are not saved in FILE, so they
     /// can't be checked again later. Their keys start with kv-check/ and are deleted afterwards.
     #[arg(long, requires = "live", conflicts_with = "generate")]
     data: bool,

@@ -2,7 +2,7 @@
 //! a single request commits the result.
 //!
 //! Concurrency control is optimistic. Writes are buffered in the client, and the commit requires every key that was
-//! read to still be at the revision that the closure read. So the transaction takes effect as if it ran at the moment
+//! read to still be at the revision that the closure read, and every [scanned](super::scan) range to be unchanged. So the transaction takes effect as if it ran at the moment
 //! of its commit.
 //!
 //! Invariant: the closure is only rerun if its commit definitely had no effect, because the commit had a conflict, was
@@ -20,13 +20,14 @@ use std::{
 use bytes::Bytes;
 use futures_util::{TryFutureExt, future::BoxFuture};
 use kv_core::{
-    command::{Increment, Lifetime, Mutation, transaction::TRANSACTION_KEYS_MAX},
+    command::{self, Increment, Lifetime, Mutation, RangeDigest, RangeRequirement, transaction::TRANSACTION_KEYS_MAX},
     counter::{self, IncrementError},
+    range::KeyRange,
     types::{Key, Value},
 };
 use tokio::time::Instant;
 
-use super::{Committed, Transaction, contender, increment, topic_step::Published};
+use super::{Committed, Transaction, contender, increment, range_requirement, scan::TxnScan, topic_step::Published};
 use crate::{
     api::{
         backend::Backend,
@@ -34,10 +35,12 @@ use crate::{
             contention::{Contender, Delay, in_closure},
             get::Get,
             lock::guard::LockGuard,
+            scan::Scan,
         },
     },
     model::{
         error::{Error, ErrorKind, Outcome},
+        keys::Keys,
         operation::key_of,
         poison::lock,
         prefix::Prefix,
@@ -199,7 +202,7 @@ async fn try_commit(
 /// lost lock or a lost message delivery don't count, because they are permanent. Nor does a rejected write, which is
 /// only reported if the closure's reads are still valid.
 fn is_write_conflict(error: &Error, commit: &Transaction) -> bool {
-    let is_its_key = |(lock, _): &(Key, Revision)| error.key() == Some(lock.as_bytes());
+    let is_its_key = |(lock, _): &(Key, Revision)| !error.is_of_range() && error.key() == Some(lock.as_bytes());
     (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied)
         && !error.is_rejected_write()
         && !commit.locks().any(is_its_key)
@@ -207,7 +210,7 @@ fn is_write_conflict(error: &Error, commit: &Transaction) -> bool {
 }
 
 /// Applies `increment` to a counter whose value the attempt already knows.
-fn sum(value: Option<&Bytes>, increment: &Increment) -> Result<Bytes> {
+pub(super) fn sum(value: Option<&Bytes>, increment: &Increment) -> Result<Bytes> {
     match counter::add(value.map(|value| &value[..]), increment.by, increment.bounds) {
         Ok(sum) => Ok(sum.to_string().into()),
         Err(reason) => Err(Error::of_increment(increment.key.as_bytes(), reason)),
@@ -263,6 +266,8 @@ impl fmt::Debug for Txn {
 struct TxnState {
     /// The read set: every key that this attempt fetched from the store, with its entry or `None` if it was absent.
     reads: BTreeMap<Key, Option<Entry>>,
+    /// The ranges that this attempt scanned, each with the entries that were stored in it. They have full keys.
+    ranges: Vec<RangeRequirement>,
     /// The transaction that will be sent when the closure returns. It contains the latest buffered write for each key,
     /// and any conditions that a distributed lock must still be held.
     commit: Transaction,
@@ -297,6 +302,79 @@ impl Txn {
         }
         // If the same key is read concurrently, the first response wins.
         Ok(state.reads.entry(key).or_insert(entry).clone())
+    }
+
+    /// Scans a range that lies within one hash tag. If another client creates, writes or deletes a key in the range
+    /// before the commit, the closure runs again. The result includes this attempt's own writes, with revision 0.
+    ///
+    /// The commit takes two fsyncs, even if the closure writes nothing, and the range's writers wait for it. Steady
+    /// writers can make the closure rerun until its deadline, so read a busy range from a
+    /// [snapshot](crate::Client::snapshot) if no write depends on it. Requires cluster feature level 7.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let was_removed = client.transaction(async |txn| {
+    ///     let is_empty = txn.scan_prefix("dir/{7}/").limit(1).await?.is_empty();
+    ///     if is_empty {
+    ///         txn.delete("inode/7");
+    ///     }
+    ///     Ok(is_empty)
+    /// });
+    /// assert!(was_removed.await?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The scan fails with `Invalid` if the range is not within one hash tag, or if the attempt scans more than 16 ranges
+    /// or 1,000 stored entries. Other errors are the same as for [`Client::scan`](crate::Client::scan).
+    pub fn scan(&self, keys: impl Into<Keys>) -> TxnScan {
+        let txn = Self { backend: self.backend.clone(), deadline: self.deadline, state: self.state.clone() };
+        TxnScan::new(txn, keys.into())
+    }
+
+    /// Scans the keys that start with `prefix`, which must contain a hash tag. See [`scan`](Self::scan).
+    pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> TxnScan {
+        self.scan(Keys::prefix(prefix))
+    }
+
+    /// Counts the keys in a range, with the guarantees and limits of [`scan`](Self::scan).
+    ///
+    /// # Errors
+    /// Same as [`scan`](Self::scan).
+    pub fn count<K: Into<Keys>>(&self, keys: K) -> impl Future<Output = Result<u64>> + Send + use<K> {
+        self.scan(keys).keys_only().into_future().map_ok(|entries| entries.len() as u64)
+    }
+
+    /// Starts a scan of the stored entries, without this attempt's writes.
+    pub(super) fn scan_store(&self, keys: Keys) -> Scan {
+        Scan::new(self.backend.clone(), keys).consistency(Consistency::Linearizable).deadline(time_left(self.deadline))
+    }
+
+    /// Returns the puts, deletes and increments that this attempt has buffered for keys in `range`.
+    pub(super) fn writes_within(&self, range: &KeyRange) -> command::Transaction {
+        let steps = &lock(&self.state).commit.steps;
+        command::Transaction {
+            mutations: steps.mutations.iter().filter(|it| range.contains(it.key.as_bytes())).cloned().collect(),
+            increments: steps.increments.iter().filter(|it| range.contains(it.key.as_bytes())).cloned().collect(),
+            ..Default::default()
+        }
+    }
+
+    /// Builds the requirement that `range` has the entries of `digest`. Fails if a transaction can't use that range.
+    pub(super) fn requirement(&self, range: KeyRange, digest: RangeDigest) -> Result<RangeRequirement> {
+        range_requirement(&self.backend.prefix, range, digest)
+    }
+
+    /// Makes the commit require that `range` has the entries of `digest`. Repeating a scan doesn't count towards the
+    /// limits.
+    pub(super) fn require_range(&self, range: KeyRange, digest: RangeDigest) -> Result<()> {
+        let required = self.requirement(range, digest)?;
+        let ranges = &mut lock(&self.state).ranges;
+        if !ranges.contains(&required) {
+            ranges.push(required);
+        }
+        Ok(RangeRequirement::check_limits(ranges).inspect_err(|_| drop(ranges.pop()))?)
     }
 
     /// Writes a key without a time to live, so the key never expires.
@@ -364,7 +442,7 @@ impl Txn {
         let added = step.and_then(|step| match step {
             Step::Write(mutation) => state.add_write(mutation),
             Step::Increment(increment) => state.add_increment(increment),
-            Step::Require(..) | Step::Get(_) => {
+            Step::Require(..) | Step::RequireRange(..) | Step::Get(_) => {
                 Err(Error::not_applied(ErrorKind::Invalid, "a transaction function must read its keys with `get`"))
             }
         });
@@ -449,9 +527,10 @@ impl TxnState {
     /// the request only validates the reads.
     ///
     /// Returns `None` if there are no writes and at most one read. A single read is always consistent, so no request is
-    /// needed.
+    /// needed. That isn't true for a scan, which may see only part of another transaction's writes.
     fn into_commit(self, has_succeeded: bool) -> Option<Transaction> {
-        let commit = if has_succeeded { self.commit } else { Transaction::new() };
+        let mut commit = if has_succeeded { self.commit } else { Transaction::new() };
+        commit.steps.ranges = self.ranges;
         if self.reads.len() <= 1
             && commit.steps.keys().next().is_none()
             && commit.topic.is_none()

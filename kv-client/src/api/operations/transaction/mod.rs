@@ -5,6 +5,7 @@
 //! [`interactive`] builds these requests from a closure's reads and writes.
 
 pub(crate) mod interactive;
+pub(crate) mod scan;
 pub(crate) mod topic_step;
 
 use std::{
@@ -17,8 +18,9 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    command::{self, Mutation, Transacted},
+    command::{self, Mutation, RangeDigest, RangeRequirement, Transacted},
     error::Error as CoreError,
+    range::KeyRange,
     topic::TopicResult,
     types::Key,
 };
@@ -30,6 +32,7 @@ use crate::{
     api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
+        keys::Keys,
         operation::{Answer, Operation, unexpected_answer},
         prefix::Prefix,
         step::Step,
@@ -75,6 +78,8 @@ use crate::{
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
     steps: command::Transaction,
+    /// The range requirements, relative to the client's prefix. `within` moves them to `steps`.
+    ranges: Vec<(KeyRange, RangeDigest)>,
     /// The positions in `steps.requirements` of the preconditions that `fence` added. Each one checks that a
     /// distributed lock is still held, and has the lock's full key, since the guard may be from a different client.
     fences: Vec<usize>,
@@ -105,6 +110,12 @@ impl Transaction {
     /// Requires `key` to be absent.
     pub fn require_absent(self, key: impl AsRef<[u8]>) -> Self {
         self.require(key, Revision(0))
+    }
+
+    /// Requires that no key in the range `keys` exists. The range must lie within one hash tag, and has the same cost
+    /// and limits as a [`Txn::scan`](crate::Txn::scan).
+    pub fn require_empty(self, keys: impl Into<Keys>) -> Self {
+        self.step(Step::require_range(keys.into(), None))
     }
 
     /// Makes the transaction conditional on `guard` still holding its lock. The cluster performs the check, so a client
@@ -212,13 +223,16 @@ impl Transaction {
 
     /// Adds a step. If it is invalid, the transaction fails with its error.
     #[doc(hidden)] // Only for the front ends in this repository.
-    pub fn step(self, step: Result<Step>) -> Self {
-        self.with(step, |steps, step| match step {
-            Step::Require(key, revision) => steps.requirements.push((key, revision)),
-            Step::Get(key) => steps.reads.push(key),
-            Step::Write(mutation) => steps.mutations.push(mutation),
-            Step::Increment(increment) => steps.increments.push(increment),
-        })
+    pub fn step(mut self, step: Result<Step>) -> Self {
+        match step {
+            Ok(Step::Require(key, revision)) => self.steps.requirements.push((key, revision)),
+            Ok(Step::RequireRange(range, digest)) => self.ranges.push((range, digest)),
+            Ok(Step::Get(key)) => self.steps.reads.push(key),
+            Ok(Step::Write(mutation)) => self.steps.mutations.push(mutation),
+            Ok(Step::Increment(increment)) => self.steps.increments.push(increment),
+            Err(error) => self.invalid = self.invalid.or(Some(error)),
+        }
+        self
     }
 
     pub(crate) fn on_topic(mut self, step: Result<impl TopicStep>) -> Self {
@@ -233,13 +247,20 @@ impl Transaction {
         self
     }
 
-    /// Converts the transaction's relative keys to full ones.
+    /// Converts the transaction's relative keys and ranges to full ones.
     fn within(mut self, prefix: &Prefix) -> Self {
+        for (range, digest) in std::mem::take(&mut self.ranges) {
+            match range_requirement(prefix, range, digest) {
+                Ok(required) => self.steps.ranges.push(required),
+                Err(error) => self.invalid = self.invalid.or(Some(error)),
+            }
+        }
         if !prefix.is_set() {
             return self;
         }
 
-        let command::Transaction { requirements, reads, mutations, increments, topic: _, session: _ } = &mut self.steps;
+        let command::Transaction { requirements, reads, mutations, increments, ranges: _, topic: _, session: _ } =
+            &mut self.steps;
         let required = requirements.iter_mut().enumerate().filter(|(at, _)| !self.fences.contains(at));
         let converted = required
             .map(|(_, (key, _))| key)
@@ -255,14 +276,6 @@ impl Transaction {
         self.steps.is_read_only() && self.topic.is_none()
     }
 
-    fn with<T>(mut self, step: Result<T>, add: impl FnOnce(&mut command::Transaction, T)) -> Self {
-        match step {
-            Ok(step) => add(&mut self.steps, step),
-            Err(error) => self.invalid = self.invalid.or(Some(error)),
-        }
-        self
-    }
-
     fn locks(&self) -> impl Iterator<Item = &(Key, Revision)> {
         self.fences.iter().filter_map(|at| self.steps.requirements.get(*at))
     }
@@ -270,6 +283,14 @@ impl Transaction {
     /// Builds the `Conflict` error for the failed requirement at index `requirement`, whose key is now at revision
     /// `current`.
     fn unmet_requirement_error(&self, requirement: usize, current: Revision) -> Error {
+        if let Some(range) =
+            requirement.checked_sub(self.steps.requirements.len()).and_then(|at| self.steps.ranges.get(at))
+        {
+            let problem = if range.digest.count() == 0 { "is not empty" } else { "has changed since it was scanned" };
+            let from = range.from.as_bytes();
+            let message = format!("a requirement did not hold: the range from {} {problem}", shown(from));
+            return Error::not_applied(ErrorKind::Conflict, message).for_range(from);
+        }
         let Some((key, required)) = self.steps.requirements.get(requirement) else {
             return Error::not_applied(
                 ErrorKind::Internal,
@@ -290,7 +311,7 @@ impl Transaction {
     }
 
     /// Returns the keys whose revision the transaction both requires and changes. Of several concurrent transactions
-    /// with such a key, only one can commit.
+    /// with such a key, only one can commit. A range that the transaction writes to counts as its lower bound.
     fn read_modify_write_keys(&self) -> Vec<Bytes> {
         let steps = &self.steps;
         let is_changed = |(key, revision): &&(Key, Revision)| {
@@ -298,7 +319,14 @@ impl Transaction {
             let changes_it = |write: &Mutation| write.key == *key && (write.put.is_some() || *revision != Revision(0));
             steps.mutations.iter().any(changes_it) || steps.increments.iter().any(|increment| increment.key == *key)
         };
-        steps.requirements.iter().filter(is_changed).map(|(key, _)| key.as_bytes().clone()).collect()
+        let mut keys: Vec<_> =
+            steps.requirements.iter().filter(is_changed).map(|(key, _)| key.as_bytes().clone()).collect();
+        for range in steps.ranges.iter().filter(|range| steps.written_keys().any(|key| range.contains(key))) {
+            if !keys.contains(range.from.as_bytes()) {
+                keys.push(range.from.as_bytes().clone());
+            }
+        }
+        keys
     }
 
     /// Commits the transaction, and resends it unchanged whenever the cluster aborts it.
@@ -337,17 +365,22 @@ impl Transaction {
 
     /// If `error` rejected one of the writes before all requirements were checked, returns a transaction that only
     /// checks the requirements. Each shard checks its own requirements before its writes, and the primary shard goes
-    /// last.
+    /// last. With ranges, the order can be any.
     fn unchecked_requirements(&self, error: &Error) -> Option<Self> {
-        if !error.is_rejected_write() || self.steps.requirements.is_empty() {
+        let command::Transaction { requirements, ranges, .. } = &self.steps;
+        if !error.is_rejected_write() || (requirements.is_empty() && ranges.is_empty()) {
             return None;
         }
 
         let first_key = self.steps.keys().next().map(|key| &key.as_bytes()[..]);
-        let is_from_primary = self.topic.is_none() && first_key == error.key();
+        let is_from_primary = self.topic.is_none() && ranges.is_empty() && first_key == error.key();
         let were_checked = self.invalid.is_none() && (is_from_primary || !self.steps.is_spread());
         (!were_checked).then(|| Self {
-            steps: command::Transaction { requirements: self.steps.requirements.clone(), ..Default::default() },
+            steps: command::Transaction {
+                requirements: requirements.clone(),
+                ranges: ranges.clone(),
+                ..Default::default()
+            },
             fences: self.fences.clone(),
             claims: self.claims.clone(),
             ..Self::default()
@@ -397,6 +430,11 @@ impl Transaction {
             };
         }
     }
+}
+
+/// Builds the requirement that a `range` relative to `prefix` has the entries of `digest`.
+fn range_requirement(prefix: &Prefix, range: KeyRange, digest: RangeDigest) -> Result<RangeRequirement> {
+    Ok(RangeRequirement::new(prefix.full_range(range)?, digest)?)
 }
 
 /// Creates the retry state for a transaction that starts now. Uses the client's default if `deadline` is `None`.

@@ -174,6 +174,11 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
             put_varint(out, 0);
         }
         Ok(StepAnswer::Queued) => put_u8(out, 6),
+        Ok(StepAnswer::RangeChanged(index, granted)) => {
+            put_u8(out, 7);
+            put_varint(out, *index as u64);
+            put_list(out, granted, put_granted);
+        }
     }
 
     bytes.into()
@@ -202,6 +207,7 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
             Ok(StepAnswer::Contended(key))
         }
         6 => Ok(StepAnswer::Queued),
+        7 => Ok(StepAnswer::RangeChanged(decode_bounded_size(&mut reader)?, decode_list(&mut reader, granted)?)),
         _ => return Err(CodecError("a known answer to a step")),
     };
     reader.finish().map(|()| result)

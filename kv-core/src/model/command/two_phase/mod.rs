@@ -19,6 +19,12 @@
 //! A `Prepare` may [wait](OnConflict::Wait) at its shard's leader before it is proposed, and [`AwaitTurn`] does the same
 //! for the keys in the primary shard. To the shards' states, such a wait is just a delayed message.
 //!
+//! From level 7, a read or write lock can carry a *range lock*, which extends from its key up to a bound. A range lock
+//! conflicts with other transactions' writes, so the range is frozen. Comparing it with a
+//! [requirement](super::RangeRequirement) can't be part of applying the `Prepare`, because tombstones make that work
+//! unbounded. The leader instead scans the range afterwards, and only then responds. `Decide` doesn't check ranges, so a
+//! range in the primary shard is prepared too.
+//!
 //! `Decide` and `Resolve` go through the same Raft log, so whichever is applied first wins, and the other returns the
 //! winner's outcome. A transaction is *undecided* while the primary shard knows its session, its sequence number is not
 //! below the session's floor, and the session has no outcome for it.
@@ -238,6 +244,9 @@ pub enum Decision {
 pub enum StepAnswer {
     /// The `Prepare` step of a two-phase commit locked all of its keys. Contains the locks, sorted by key.
     Granted(Vec<GrantedLock>),
+    /// A `Prepare` step locked all of its keys, but the range with the given index in the step didn't meet its
+    /// requirement. Contains the locks, which must be released. Only a leader creates this response.
+    RangeChanged(usize, Vec<GrantedLock>),
     /// The `Prepare` step of a two-phase commit failed and locked nothing. If a precondition failed, the reason gives
     /// its index among the preconditions that were sent to this shard.
     NotGranted(AbortReason),
@@ -363,7 +372,9 @@ impl StepAnswer {
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {
         match self {
-            Self::Granted(granted) => granted.iter().map(|granted| 32 + granted.bytes()).sum(),
+            Self::Granted(granted) | Self::RangeChanged(_, granted) => {
+                granted.iter().map(|granted| 32 + granted.bytes()).sum()
+            }
             Self::Decided(Decision::Committed { revisions, reads, topic }, listed) => {
                 let read = |read: &Option<Entry>| 16 + read.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 topic.as_ref().map_or(0, TopicResult::bytes)

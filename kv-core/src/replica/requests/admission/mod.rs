@@ -67,15 +67,7 @@ impl Requests {
             "no request waits for a replica that is out of service"
         );
         let waiting = CommandWaiter { request: id, deadline, answered: false };
-        let read = |target, consistency| Read {
-            request: id,
-            target,
-            consistency,
-            deadline,
-            is_probe_sent: false,
-            is_confirmed: false,
-            misses: 0,
-        };
+        let read = |target, consistency| Read::new(id, target, consistency, deadline);
 
         match operation {
             Operation::Get { key, consistency } => {

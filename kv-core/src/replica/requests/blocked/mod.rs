@@ -168,7 +168,7 @@ impl BlockedRequests {
     }
 
     fn awaited_key(&self, prepare: &Prepare) -> Option<Key> {
-        let overdue = || prepare.part.keys().find(|key| self.overdue.reserves(key)).cloned();
+        let overdue = || self.overdue.reserved_key(&prepare.part).cloned();
         self.queue.claimed_key(prepare).or_else(overdue)
     }
 
@@ -261,6 +261,7 @@ fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<Lo
         Target::Key(key, _) => state.lock_of(key).filter(|lock| hides(lock) && state.owns(key)),
         Target::Page(page) => state.write_locks_within(&page.scan.range, page.arc).find(hides),
         Target::Changes(request) => state.write_locks_within(&request.range, request.arc).find(hides),
+        Target::Check(_) => None,
     };
     lock.map(KeyLock::id)
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     model::{
+        command::{RangeRequirement, Transaction},
         level::Level,
         topic::{Partition, TOPICS},
         types::{Key, LogTime},
@@ -45,9 +46,16 @@ impl OverdueKeys {
         self.0.extend(due.locked.iter().map(|(_, key)| (reservation_key(key), now)));
     }
 
+    /// Returns a key of `part` that is reserved, or the lower bound of one of its ranges that contains a reserved key.
+    pub(super) fn reserved_key<'a>(&self, part: &'a Transaction) -> Option<&'a Key> {
+        let has_reserved_key =
+            |range: &&RangeRequirement| self.0.range(&range.from..).next().is_some_and(|(key, _)| range.contains(key));
+        part.keys().find(|key| self.reserves(key)).or_else(|| Some(&part.ranges.iter().find(has_reserved_key)?.from))
+    }
+
     /// Returns whether `key` is reserved, because locking it would further delay the deletion of a key that has already
     /// expired.
-    pub(super) fn reserves(&self, key: &Key) -> bool {
+    fn reserves(&self, key: &Key) -> bool {
         !self.0.is_empty()
             && (self.0.contains_key(key) || partition_head(key).is_some_and(|head| self.0.contains_key(&head)))
     }

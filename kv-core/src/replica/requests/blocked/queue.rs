@@ -18,13 +18,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use super::overdue::{OverdueKeys, partition_head};
 use crate::{
     model::{
         command::{
-            Command, estimated_encoded_bytes,
+            Command, RangeRequirement, estimated_encoded_bytes,
             two_phase::{AbortReason, AwaitTurn, LockId, Prepare, Step, StepAnswer, TransactionId},
         },
+        ring,
+        shard_map::Arc,
         topic::Partition,
         transaction::Access,
         types::{Key, Position, RequestId, Revision, Sequence, SessionId, Time},
@@ -75,7 +79,7 @@ pub(in crate::replica::requests) struct LockQueue {
 #[derive(Debug)]
 struct Waiter {
     command: Command,
-    keys: Vec<(Key, Access)>,
+    keys: Wanted,
     /// The requests to answer. A step has several if it was duplicated, and none while it is expected to be resent or
     /// its turn has been granted.
     requests: Vec<CommandWaiter>,
@@ -84,6 +88,8 @@ struct Waiter {
     has_turn: bool,
     /// Whether this is a `Prepare` that requires an outdated revision, and will therefore lock nothing.
     is_stale: bool,
+    /// The latest transaction with one of the same range requirements whose `Prepare` was proposed while this one waited.
+    follows: Option<TransactionId>,
 }
 
 impl Waiter {
@@ -97,21 +103,52 @@ impl Waiter {
     }
 }
 
-/// A set of keys, each with the strongest access that some command makes to it.
+/// The keys and ranges that one command uses. Ranges are only read.
+#[derive(Debug)]
+struct Wanted {
+    keys: Vec<(Key, Access)>,
+    ranges: Vec<RangeRequirement>,
+}
+
+/// The keys and ranges that several commands use.
 #[derive(Debug, Default)]
-struct Claims(BTreeMap<Key, Access>);
+struct Claims {
+    /// The strongest access to each key.
+    keys: BTreeMap<Key, Access>,
+    /// The upper bound of the widest range that starts at each key.
+    ranges: BTreeMap<Key, Bytes>,
+}
 
 impl Claims {
-    fn add(&mut self, keys: &[(Key, Access)]) {
-        for (key, access) in keys {
-            self.0.entry(key.clone()).and_modify(|held| *held = (*held).max(*access)).or_insert(*access);
+    fn add(&mut self, wanted: &Wanted) {
+        for (key, access) in &wanted.keys {
+            self.keys.entry(key.clone()).and_modify(|held| *held = (*held).max(*access)).or_insert(*access);
+        }
+        for range in &wanted.ranges {
+            let end = self.ranges.entry(range.from.clone()).or_default();
+            *end = end.clone().max(range.to.clone());
         }
     }
 
-    fn conflict<'a>(&self, keys: &'a [(Key, Access)]) -> Option<&'a Key> {
-        let conflicts =
-            |(key, access): &&(Key, Access)| self.0.get(key).is_some_and(|held| (*held).max(*access) == Access::Write);
-        keys.iter().find(conflicts).map(|(key, _)| key)
+    /// Returns a key of `wanted`, or the lower bound of one of its ranges, that conflicts with a claim.
+    fn conflict<'a>(&self, wanted: &'a Wanted) -> Option<&'a Key> {
+        let conflicts = |(key, access): &&(Key, Access)| {
+            self.keys.get(key).is_some_and(|held| (*held).max(*access) == Access::Write)
+                || (*access == Access::Write && self.has_range_around(key))
+        };
+        let has_write = |range: &&RangeRequirement| {
+            let mut within = self.keys.range(&range.from..).take_while(|(key, _)| range.contains(key));
+            within.any(|(_, access)| *access == Access::Write)
+        };
+        let on_key = wanted.keys.iter().find(conflicts).map(|(key, _)| key);
+        on_key.or_else(|| wanted.ranges.iter().find(has_write).map(|range| &range.from))
+    }
+
+    fn has_range_around(&self, key: &Key) -> bool {
+        // All keys between a range's lower bound and one of its keys have the same hash tag.
+        let has_same_tag = |from: &Key| ring::hash_tag(from.as_bytes()) == ring::hash_tag(key.as_bytes());
+        let below = self.ranges.range::<Key, _>(..=key).rev();
+        below.take_while(|(from, _)| has_same_tag(from)).any(|(_, end)| key.as_bytes() < end)
     }
 }
 
@@ -156,13 +193,18 @@ impl<'a> ExpectedLocks<'a> {
             // After a split, the parent keeps the child's locks for a while, but never releases them.
             in_partition.or_else(on_key).filter(|lock| self.state.owns(&lock.key))
         };
-        waiter.keys.iter().filter_map(lock_on).min_by_key(|lock| lock.revision)
+        let lock_in = |required: &RangeRequirement| {
+            let range = required.range();
+            self.state.write_locks_within(&range, Arc::RING).find(|lock| !self.released.contains(&lock.id()))
+        };
+        let in_ranges = waiter.keys.ranges.iter().filter_map(lock_in);
+        waiter.keys.keys.iter().filter_map(lock_on).chain(in_ranges).min_by_key(|lock| lock.revision)
     }
 
     /// Returns whether the waiter conflicts with an unapplied `Prepare`, or would delay an overdue expiry.
     fn is_delayed(&self, waiter: &Waiter) -> bool {
         self.requested.conflict(&waiter.keys).is_some()
-            || waiter.prepare().is_some_and(|prepare| prepare.part.keys().any(|key| self.overdue.reserves(key)))
+            || waiter.prepare().is_some_and(|prepare| self.overdue.reserved_key(&prepare.part).is_some())
     }
 
     /// Returns whether `prepare` repeats a step that was already admitted. It must not wait, because the other waiters
@@ -210,7 +252,8 @@ impl LockQueue {
         let keys = keys_of(&command);
         self.claimed.add(&keys);
         let due = steady.plus_micros(WAIT_MICROS);
-        let waiter = Waiter { command, keys, requests: vec![waiting], due, has_turn: false, is_stale: false };
+        let waiter =
+            Waiter { command, keys, requests: vec![waiting], due, has_turn: false, is_stale: false, follows: None };
         self.waiters.insert(self.last_ticket, waiter);
     }
 
@@ -267,6 +310,25 @@ impl LockQueue {
         let is_outdated = |(required, revision): &(Key, Revision)| required == key && *revision != current;
         for waiter in self.waiters.values_mut() {
             waiter.is_stale |= waiter.prepare().is_some_and(|it| it.part.requirements.iter().any(is_outdated));
+        }
+    }
+
+    /// Fails the `Prepare`s that have the same range requirement that just failed for `owner`. Otherwise each of them
+    /// would lock the range in turn, only to find the same. Those that arrived after the range may have been locked
+    /// stay, because this replica doesn't know whether its state is current.
+    pub(in crate::replica::requests) fn record_unmet_range(
+        &mut self,
+        owner: &TransactionId,
+        unmet: &RangeRequirement,
+        cx: &mut Context<'_>,
+    ) {
+        let failed = self.waiters.iter().filter_map(|(ticket, waiter)| {
+            let part = &waiter.prepare().filter(|_| waiter.follows == Some(*owner))?.part;
+            Some((*ticket, part.requirements.len() + part.ranges.iter().position(|range| range == unmet)?))
+        });
+        for (ticket, requirement) in failed.collect::<Vec<_>>() {
+            let reason = AbortReason::Unmet { requirement, current: Revision(0) };
+            answer(self.remove(ticket).requests, &StepAnswer::NotGranted(reason), cx);
         }
     }
 
@@ -376,7 +438,11 @@ impl LockQueue {
 
     /// Queues the waiter's command once for each of its requests. Steps are idempotent, and a write has one request.
     fn propose(&mut self, ticket: u64, proposals: &mut Proposals) {
-        let Waiter { command, requests, .. } = self.remove(ticket);
+        let Waiter { command, requests, keys, .. } = self.remove(ticket);
+        for range in &keys.ranges {
+            let alike = self.waiters.values_mut().filter(|waiter| waiter.keys.ranges.contains(range));
+            alike.for_each(|waiter| waiter.follows = owner_of(&command).copied());
+        }
         for waiting in requests {
             proposals.queue(QueuedCommand { waiting, command: command.clone(), durability: Durability::Sync });
         }
@@ -408,24 +474,26 @@ fn owner_of(command: &Command) -> Option<&TransactionId> {
     }
 }
 
-fn keys_of(command: &Command) -> Vec<(Key, Access)> {
-    match command {
+fn keys_of(command: &Command) -> Wanted {
+    let keys = match command {
         Command::Write(write) => vec![(write.key.clone(), Access::Write)],
         Command::Transact(transaction) | Command::Restore(_, transaction) => {
             transaction.accesses().map(|(key, access)| (key.clone(), access)).collect()
         }
         Command::Step(step) => match &**step {
-            Step::Prepare(prepare) => keys_to_lock(prepare),
+            Step::Prepare(prepare) => return keys_to_lock(prepare),
             Step::AwaitTurn(turn) => turn.keys.clone(),
             _ => Vec::new(),
         },
         _ => Vec::new(),
-    }
+    };
+    Wanted { keys, ranges: Vec::new() }
 }
 
 /// Returns the keys that `prepare` locks. A lock in a topic partition blocks all commands on that partition, so it also
 /// counts as a read of the partition's head key.
-fn keys_to_lock(prepare: &Prepare) -> Vec<(Key, Access)> {
+fn keys_to_lock(prepare: &Prepare) -> Wanted {
     let heads = prepare.part.keys().filter_map(partition_head).map(|head| (head, Access::Read));
-    prepare.part.accesses().map(|(key, access)| (key.clone(), access)).chain(heads).collect()
+    let keys = prepare.part.accesses().map(|(key, access)| (key.clone(), access)).chain(heads).collect();
+    Wanted { keys, ranges: prepare.part.ranges.clone() }
 }

@@ -1,4 +1,4 @@
-//! Range reads, which return pages for scans and changes for watches.
+//! Range reads, which return pages for scans and changes for watches, and [`check`] the ranges of transactions.
 //!
 //! Range reads are more expensive than gets, so they wait in a queue once the state is confirmed to be fresh enough.
 //! Each event loop turn has a budget for them, and the next turn continues where the previous one stopped.
@@ -6,13 +6,15 @@
 //! Invariant: a shard only returns data for hash ring positions that it owned at the revisions in the response. Records
 //! left over from a split stay hidden.
 
+mod check;
 mod quiet;
 mod range_index;
 mod watches;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use self::watches::Watches;
+pub(super) use self::check::RangeCheck;
+use self::{check::UnmetRange, watches::Watches};
 use super::{
     cold::{age_after_fetch, begin_fetch},
     reads::{Read, Reads, Target},
@@ -67,6 +69,8 @@ pub(super) struct RangeReads {
     cold: BTreeMap<FetchNumber, RangeRead>,
     /// Watch requests that are waiting for changes.
     pub(super) watches: Watches,
+    /// The range requirements that failed during [`Self::answer`], whose caller passes them to the lock queue.
+    pub(super) unmet: Vec<UnmetRange>,
 }
 
 /// A scan or watch request that is ready to be attempted without waiting for a leadership confirmation.
@@ -106,6 +110,7 @@ impl RangeReads {
             starved_ticks: 0,
             cold: BTreeMap::new(),
             watches: Watches::default(),
+            unmet: Vec::new(),
         }
     }
 
@@ -237,11 +242,16 @@ impl RangeReads {
             }
 
             let may_wait = range.read.misses >= SPAN_MISSES_MAX && cx.budget.take_read_wait();
-            let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| {
-                self.read_range(&range, state, tree, consensus, machine, cx)
+            let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| match &mut range.read.target {
+                Target::Check(check) => check.advance(state, tree, &mut self.unmet, cx),
+                _ => self.read_range(&range, state, tree, consensus, machine, cx),
             });
             match found {
                 Ok(Ok(Some(result))) => cx.reply(range.read.request, result),
+                Ok(Ok(None)) if matches!(range.read.target, Target::Check(_)) => {
+                    range.read.misses = 0;
+                    self.queue.push_back(range);
+                }
                 Ok(Ok(None)) => self.watches.wait_for_changes(range, reads, state, consensus, cx),
                 Ok(Err(miss)) => {
                     point!(RangeWaitedForAFetch);
@@ -292,7 +302,7 @@ impl RangeReads {
                 return Ok(Some(Ok(Answer::Page(Box::new(page)))));
             }
             Target::Changes(request) => request,
-            Target::Key(..) => unreachable!("reads of one key are answered at once"),
+            Target::Key(..) | Target::Check(_) => unreachable!("only scans and watches are read here"),
         };
 
         // Changes to a child shard's keys from before the split are in this shard's history.

@@ -20,6 +20,7 @@ use self::{
     lease::{Lease, LeaseRemaining},
     probes::FollowerReads,
 };
+use super::ranges::RangeCheck;
 use crate::{
     model::types::{Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
     replica::consensus::Consensus,
@@ -52,6 +53,10 @@ pub(super) struct Read {
 }
 
 impl Read {
+    pub(super) fn new(request: RequestId, target: Target, consistency: Consistency, deadline: Time) -> Self {
+        Self { request, target, consistency, deadline, is_probe_sent: false, is_confirmed: false, misses: 0 }
+    }
+
     /// Returns a copy of this read with linearizable consistency.
     ///
     /// Used for a bounded-staleness read whose ReadIndex confirmation took longer than its staleness bound. If the
@@ -62,12 +67,14 @@ impl Read {
     }
 }
 
-/// The data that a read requests: a single key, a page of a scan, or the changes for a watch.
+/// The data that a read requests: a single key, a page of a scan, the changes for a watch, or the ranges that a
+/// transaction has locked.
 #[derive(Clone, Debug)]
 pub(super) enum Target {
     Key(Key, KeyRead),
     Page(Box<PageRequest>),
     Changes(Box<ChangesRequest>),
+    Check(Box<RangeCheck>),
 }
 
 /// A request that is waiting for a ReadIndex round to confirm its read index.

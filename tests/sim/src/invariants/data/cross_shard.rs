@@ -5,17 +5,20 @@
 //! The checker maintains the *true* version history of all keys, in which a transaction's writes take effect when its
 //! primary shard commits, no matter how much later its locks are released. It takes those writes from the client's
 //! request, never from the locks. Reads and scans are checked against this history.
+//!
+//! A range requirement is checked against the keys and revisions that its client saw, never through its digest.
 
 use std::collections::BTreeMap;
 
 use kv_core::{
     command::{
-        Command, Increment, Lifetime, RejectedWrite, Transacted, Transaction, encode_batch,
+        Command, Increment, Lifetime, RangeRequirement, RejectedWrite, Transacted, Transaction, encode_batch,
         two_phase::{Decide, LockId},
     },
     counter::{self, IncrementError},
     error::{Error, Outcome},
     io::Answer,
+    range::KeyRange,
     refusal::Refusal,
     types::{Entry, Key, Revision, Value},
     watch::{Event, EventKind},
@@ -31,6 +34,8 @@ use crate::invariants::facts::{
 #[derive(Debug, Default)]
 pub struct CrossShardChecker {
     calls: BTreeMap<Vec<u8>, Call>,
+    /// The entries that the client saw, for each range requirement.
+    scans: BTreeMap<String, Vec<(Key, Revision)>>,
     /// The writes of committed transactions whose locks were not released yet.
     unfinished: BTreeMap<LockId, Event>,
     versions: Versions,
@@ -56,6 +61,13 @@ fn revision_of(version: Option<&Version>) -> Revision {
     version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
 }
 
+/// Returns the keys in `range` that existed before the moment `at`, or that exist now, with their revisions.
+fn entries_within(versions: &Versions, range: &KeyRange, at: Option<Moment>) -> Vec<(Key, Revision)> {
+    let revision = |all: &[Version]| revision_of(all[..at.map_or(all.len(), |at| count_before(all, at))].last());
+    let entries = versions.within(range).map(|(key, all)| (key.clone(), revision(all)));
+    entries.filter(|(_, revision)| *revision > Revision(0)).collect()
+}
+
 /// Returns a counter's value after applying `increment` to the given version.
 fn sum_of(version: Option<&Version>, increment: &Increment) -> Result<Value, IncrementError> {
     let value = version.filter(|version| version.exists()).map(|version| &version.change.value);
@@ -68,6 +80,19 @@ impl CrossShardChecker {
     #[must_use]
     pub fn versions(&self) -> &Versions {
         &self.versions
+    }
+
+    /// Returns the requirement that `range` is as it was before the moment `at`, and remembers the entries that this
+    /// stands for.
+    ///
+    /// # Panics
+    /// Panics if a transaction can't use the range.
+    pub fn scan(&mut self, range: KeyRange, at: Moment) -> RangeRequirement {
+        let entries = entries_within(&self.versions, &range, Some(at));
+        let digest = entries.iter().map(|(_, revision)| *revision).collect();
+        let required = RangeRequirement::new(range, digest).expect("the range is within a hash tag");
+        self.scans.insert(format!("{required:?}"), entries);
+        required
     }
 
     /// Records that a client is about to send a transaction. Returns `false` if an indistinguishable transaction was
@@ -118,6 +143,13 @@ impl CrossShardChecker {
         };
         let holds =
             transaction.requirements.iter().all(|(key, required)| revision_of(versions.of(key).last()) == *required);
+        for required in &transaction.ranges {
+            let (seen, now) =
+                (&self.scans[&format!("{required:?}")], entries_within(versions, &required.range(), None));
+            if *seen != now {
+                return Err(format!("{transaction:?} commits after a scan of {seen:?}, while the range has {now:?}"));
+            }
+        }
         let deletes_are_correct = transaction.mutations.iter().zip(revisions).all(|(mutation, revision)| {
             (*revision > Revision(0)) == (mutation.put.is_some() || entry(&mutation.key).is_some())
         });
@@ -213,6 +245,13 @@ impl CrossShardChecker {
             // The topic checker already verified the reason for the rejection.
             (Transacted::Refused(_), None) => transaction.topic.is_some(),
             (Transacted::Aborted, None) => true,
+            (Transacted::Unmet { requirement, .. }, None) if *requirement >= transaction.requirements.len() => {
+                transaction.ranges.get(requirement - transaction.requirements.len()).is_some_and(|required| {
+                    let range = required.range();
+                    self.scans[&format!("{required:?}")] != entries_within(&self.versions, &range, Some(call.at))
+                        || self.versions.within(&range).any(|(_, all)| count_before(all, call.at) < all.len())
+                })
+            }
             (Transacted::Unmet { requirement, current }, None) => {
                 transaction.requirements.get(*requirement).is_some_and(|(key, required)| {
                     current != required && since_the_call(key).any(|version| revision_of(version) == *current)
@@ -311,6 +350,32 @@ mod tests {
         assert_eq!(raised().answered(&decide.transaction, &rejected(5)), Ok(()));
         raised().answered(&decide.transaction, &rejected(6)).expect_err("the counter never was 6");
         raised().committed(at(4), &decide, &outcome).expect_err("8 is out of bounds");
+    }
+
+    #[test]
+    fn a_phantom_and_an_invented_change_of_a_range_are_refused() {
+        let (_, mut decide, _) = called();
+        let outcome = Transacted::Committed { revisions: Vec::new(), reads: Some(Vec::new()), topic: None };
+        let unmet = response(Transacted::Unmet { requirement: 0, current: Revision(0) });
+        let mut scanned = |has_phantom: bool| {
+            let mut checker = CrossShardChecker::default();
+            checker.changed(at(1), &event(EventKind::Put, "{t}a", 1)).unwrap();
+            let ranges = vec![checker.scan(KeyRange::prefix(b"{t}"), at(2))];
+            decide = Decide {
+                transaction: Transaction { ranges, ..Default::default() },
+                granted: Vec::new(),
+                ..decide.clone()
+            };
+            assert!(checker.called(&decide.transaction, at(2)));
+            checker.changed(at(3), &event(EventKind::Put, if has_phantom { "{t}b" } else { "{u}b" }, 2)).unwrap();
+            (checker, decide.clone())
+        };
+        for has_phantom in [false, true] {
+            let (mut checker, decide) = scanned(has_phantom);
+            assert_eq!(checker.committed(at(4), &decide, &outcome).is_err(), has_phantom);
+            let (mut checker, decide) = scanned(has_phantom);
+            assert_eq!(checker.answered(&decide.transaction, &unmet).is_ok(), has_phantom);
+        }
     }
 
     #[test]

@@ -64,6 +64,7 @@ pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     (Point::SessionFull, CoveringTest::Script("session_has_a_bound_of_open_writes")),
     // Locks are held for milliseconds, so a random split seldom meets a shared one.
     (Point::SplitMovedSharedLock, CoveringTest::Test("kv-core/src/state/tests/dropped.rs")),
+    (Point::SplitMovedRangeLock, CoveringTest::Test("kv-core/src/state/tests/range_locks.rs")),
     (Point::TermFromEntries, CoveringTest::Test("kv-core/src/node/tests/lost_hard_state.rs")),
     (Point::TimeoutNowWhileInstalling, CoveringTest::Script("install_it_must_not_campaign")),
 ];

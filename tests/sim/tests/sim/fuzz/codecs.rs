@@ -366,7 +366,8 @@ fn lock_records() {
             digest: 3,
         };
         let key = Key::new("key").unwrap();
-        let (key, record) = KeyLock { key, owner, revision: Revision(sequence), intent, is_additional }.record();
+        let (key, record) =
+            KeyLock { key, owner, revision: Revision(sequence), intent, is_additional, range_end: None }.record();
         let mut out = Vec::new();
         put_bytes(&mut out, &key);
         put_bytes(&mut out, &record);

@@ -4,8 +4,10 @@ use bytes::Bytes;
 use kv_core::command::{Increment, counter::Bounds};
 use kv_core::{
     bootstrap::{BootstrapRecord, Member},
+    command::RangeRequirement,
     command::{Action, ClusterCommand, Command, Condition, JoiningNode, Mutation, SessionStamp, Transaction, Write},
     level::Level,
+    range::KeyRange,
     shard_map::{Arc, DroppedChild, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{
         Durability, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId, Revision,
@@ -139,6 +141,7 @@ fn data_commands() -> Vec<Command> {
     let stamp = SessionStamp { session: SessionId(3), sequence: Sequence(9), floor: Sequence(8), user: UserId(5) };
     let transaction = Transaction {
         requirements: vec![(key(), Revision(7))],
+        ranges: vec![RangeRequirement::new(KeyRange::prefix(b"{tag}"), [Revision(7)].into_iter().collect()).unwrap()],
         reads: vec![key()],
         mutations: vec![
             Mutation { key: key(), put: None },

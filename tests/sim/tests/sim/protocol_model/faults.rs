@@ -6,8 +6,8 @@ use super::{
     judge::Violation,
     scenario::Scenario,
     tests::{
-        CROSSING, FOREIGN_SHARD_SPLITS, ONE_NUMBER, ONE_PRIMARY, OWN_KEY_MOVES, PRIMARY_KEY_MOVES, READ_ONLY,
-        READERS_AND_WRITER, SHARED_KEY_MOVES, WRITE_SKEW,
+        CROSSING, FOREIGN_SHARD_SPLITS, ONE_NUMBER, ONE_PRIMARY, ONE_RANGE, OWN_KEY_MOVES, PRIMARY_KEY_MOVES,
+        RANGE_AND_PREPARE, RANGE_MOVES, READ_ONLY, READERS_AND_WRITER, SHARED_KEY_MOVES, WRITE_SKEW,
     },
 };
 
@@ -51,6 +51,20 @@ faults! {
     WritePassesSecondHolder in SHARED_KEY_MOVES => FalseCompare,
     /// Injected bug: a split moves only one of a key's read locks to the new shard.
     SplitLosesHolder in SHARED_KEY_MOVES => FalseCompare,
+
+    // Range locks.
+    /// Injected bug: a range is locked although another transaction has a write lock on one of its keys.
+    RangeIgnoresWriteLocks in RANGE_AND_PREPARE => Phantom,
+    /// Injected bug: a Prepare that writes a key is granted although the key is in another transaction's range.
+    PrepareIgnoresRanges in RANGE_AND_PREPARE => Phantom,
+    /// Injected bug: the Decide step writes a key in another transaction's range.
+    DecideIgnoresRanges in RANGE_MOVES => Phantom,
+    /// Injected bug: a single-key write or an expiry modifies a key in a locked range.
+    WriteIgnoresRanges in RANGE_MOVES => Phantom,
+    /// Injected bug: a range is locked, but not compared with the scan.
+    NoCheck in RANGE_MOVES => Phantom,
+    /// Injected bug: a range in the primary shard gets no lock, like the keys there.
+    RangeInPrimaryIsNotLocked in ONE_RANGE => Phantom,
 
     // Coordinators.
     /// Injected bug: a transaction coordinator gives up and releases its locks, without waiting for the primary shard's

@@ -18,6 +18,8 @@ pub(super) enum Violation {
     WrongValue,
     /// A transaction committed even though one of its comparisons was false.
     FalseCompare,
+    /// A transaction committed even though a key in its range differed from what its scan saw.
+    Phantom,
     CommittedTwice,
     /// A transaction committed, but its client may receive a response saying that it aborted.
     CommittedAndAborted,
@@ -43,6 +45,7 @@ impl Model {
         }
         for (key, uses) in state.keys.iter_mut().zip(uses) {
             ensure(uses.accepts(key.truth), Violation::FalseCompare)?;
+            ensure(uses.scanned.is_none_or(|scanned| scanned == key.truth), Violation::Phantom)?;
             key.truth = uses.action.unwrap_or(key.truth);
         }
         Ok(())

@@ -19,6 +19,10 @@
 //!    drop otherwise.
 //! 5. **Finish** applies the verdict in the key's shard. **Forget** then removes the lock from the commit list.
 //!
+//! A transaction may also have *scanned* a range of keys, which no split separates. The lock on the range's first key
+//! then stops other transactions from writing any key in the range, and is taken even in the primary shard. **Check**
+//! compares the range with the scan, one key at a time, and only a lock that has passed it is sent in a Decide.
+//!
 //! The protocol is safe for two reasons. No shard releases a lock of an undecided transaction, and after the decision,
 //! the commit list alone determines which locks commit.
 //!
@@ -37,7 +41,7 @@
 //!
 //! # What is not modelled
 //!
-//! Raft, time, size limits, scans, watches, the order of revisions, and liveness under contention.
+//! Raft, time, size limits, plain scans, watches, the order of revisions, and liveness under contention.
 //!
 //! # Running it
 //!

@@ -7,7 +7,7 @@
 use super::{
     Fault, Model,
     judge::{self, CheckResult},
-    scenario::{A, ABSENT, B, C, KEYS, Map, Value},
+    scenario::{A, ABSENT, B, C, KEYS, Map, Transaction, Value},
     state::{Key, ModelLock, Outcome, Reads, Revision, State, Verdict, WaitingRead},
     steps::{LockName, NamedLocks, Step, names},
 };
@@ -17,6 +17,7 @@ impl Model {
         let mut state = *before;
         match step {
             Step::Prepare { txn, shard, keys } => self.prepare(&mut state, txn, shard, keys),
+            Step::Check { lock } => self.check(&mut state, lock),
             Step::Decide { txn, shard, locks } => self.decide(&mut state, txn, shard, locks)?,
             Step::Resolve { txn, shard, lock } => self.resolve(&mut state, txn, shard, lock)?,
             Step::Finish { lock, verdict } => self.finish(&mut state, lock, verdict),
@@ -39,6 +40,9 @@ impl Model {
             let key = &state.keys[at];
             let is_writer = uses[at].action.is_some() && !self.has(Fault::PrepareWritesBesideReaders);
             let is_busy = self.is_busy(key, at, is_writer) && (is_writer || !self.has(Fault::ReaderJoinsWriter));
+            let is_busy = is_busy
+                || (is_writer && self.is_in_range(state, at, Some(txn)) && !self.has(Fault::PrepareIgnoresRanges))
+                || (uses[at].starts_range && self.has_writer_in_range(state, txn));
             if !keys[at] {
                 continue;
             } else if self.map(state)[at] != shard {
@@ -65,6 +69,35 @@ impl Model {
                 ..ModelLock::default()
             };
         }
+    }
+
+    /// Compares the next key of a lock's range with the transaction's scan. This is not a log entry, so anything may
+    /// happen between two keys. A difference stops the lock from ever being sent in a Decide.
+    fn check(&self, state: &mut State, name: LockName) {
+        let lock = *state.keys[name.key].lock(name.revision);
+        let Some(at) = self.next_to_check(&lock, name.key) else { return };
+        if lock.is_held && self.scenario.transactions[lock.owner()].uses[at].scanned == Some(state.keys[at].value) {
+            state.keys[name.key].lock_mut(name.revision).checked += 1;
+        }
+    }
+
+    /// Returns whether a transaction other than `except` has locked a range that contains the key with index `at`.
+    fn is_in_range(&self, state: &State, at: usize, except: Option<usize>) -> bool {
+        let mut others = self.scenario.transactions.iter().enumerate().filter(|(txn, _)| Some(*txn) != except);
+        others.any(|(txn, Transaction { uses, .. })| {
+            uses[at].scanned.is_some()
+                && (0..KEYS).any(|first| uses[first].starts_range && state.keys[first].held_by(txn).is_some())
+        })
+    }
+
+    /// Returns whether another transaction has a write lock in the range of `txn`.
+    fn has_writer_in_range(&self, state: &State, txn: usize) -> bool {
+        let is_written = |at: usize| {
+            let key = &state.keys[at];
+            self.write_lock(key, at).is_some_and(|revision| key.lock(revision).owner() != txn)
+        };
+        !self.has(Fault::RangeIgnoresWriteLocks)
+            && (0..KEYS).any(|at| self.scenario.transactions[txn].uses[at].scanned.is_some() && is_written(at))
     }
 
     /// Applies a Decide request in the transaction's primary shard, committing or aborting the transaction if it is
@@ -94,6 +127,8 @@ impl Model {
             let writes = |key: usize| transaction.uses[key].action.is_some() && !self.has(Fault::DecideIgnoresReaders);
             let is_busy = own_keys().any(|key| self.is_busy(&state.keys[key], key, writes(key)))
                 && !self.has(Fault::DecideIgnoresLocks);
+            let is_in_range = |key| writes(key) && self.is_in_range(state, key, None);
+            let is_busy = is_busy || (own_keys().any(is_in_range) && !self.has(Fault::DecideIgnoresRanges));
             let is_conflict = own_keys().any(|key| !transaction.uses[key].accepts(state.keys[key].value));
             outcome = if is_moved || is_busy || is_conflict {
                 Outcome::Aborted
@@ -216,9 +251,10 @@ impl Model {
 
     /// Applies a single-key write or an expiry. If the key is locked, the write has no effect and is retried later.
     fn write(&self, state: &mut State, index: usize, at: usize, value: Value) {
+        let is_in_range = self.is_in_range(state, at, None) && !self.has(Fault::WriteIgnoresRanges);
         let key = &mut state.keys[at];
         let is_busy = if self.has(Fault::WritePassesSecondHolder) { key.holds(1) } else { self.is_busy(key, at, true) };
-        let is_applied = !is_busy || self.has(Fault::WriteIgnoresLock);
+        let is_applied = !(is_busy || is_in_range) || self.has(Fault::WriteIgnoresLock);
         if is_applied {
             key.value = value;
         }

@@ -49,7 +49,13 @@ pub(super) struct Transaction {
     pub(super) primary_key: usize,
 }
 
-pub(super) const fn transaction(number: usize, uses: [KeyAccess; KEYS]) -> Transaction {
+pub(super) const fn transaction(number: usize, mut uses: [KeyAccess; KEYS]) -> Transaction {
+    let mut key = A;
+    while key < KEYS {
+        uses[key].starts_range = uses[key].scanned.is_some() && (key == A || uses[key - 1].scanned.is_none());
+        key += 1;
+    }
+
     let is_read_only = uses[A].action.is_none() && uses[B].action.is_none() && uses[C].action.is_none();
     let mut primary_key = A;
     while !uses[primary_key].is_used() || (uses[primary_key].action.is_none() && !is_read_only) {
@@ -66,9 +72,14 @@ pub(super) struct KeyAccess {
     pub(super) reads: bool,
     /// The value that the transaction writes to the key, if any.
     pub(super) action: Option<Value>,
+    /// The value that the transaction's scan saw, if the key is in its range. A transaction has at most one range.
+    pub(super) scanned: Option<Value>,
+    /// Whether this is the first key of the range. The range's other keys get no locks of their own.
+    pub(super) starts_range: bool,
 }
 
-pub(super) const UNUSED: KeyAccess = KeyAccess { compare: None, reads: false, action: None };
+pub(super) const UNUSED: KeyAccess =
+    KeyAccess { compare: None, reads: false, action: None, scanned: None, starts_range: false };
 pub(super) const READ: KeyAccess = UNUSED.and_read();
 pub(super) const DELETE: KeyAccess = put(ABSENT);
 
@@ -78,6 +89,10 @@ pub(super) const fn put(value: Value) -> KeyAccess {
 
 pub(super) const fn require(value: Value) -> KeyAccess {
     KeyAccess { compare: Some(value), ..UNUSED }
+}
+
+pub(super) const fn scanned(value: Value) -> KeyAccess {
+    KeyAccess { scanned: Some(value), ..UNUSED }
 }
 
 impl KeyAccess {
@@ -90,7 +105,7 @@ impl KeyAccess {
     }
 
     pub(super) const fn is_used(self) -> bool {
-        self.compare.is_some() || self.reads || self.action.is_some()
+        self.compare.is_some() || self.reads || self.action.is_some() || self.starts_range
     }
 
     /// Returns whether `value` satisfies this access's comparison. Always true if there is no comparison.

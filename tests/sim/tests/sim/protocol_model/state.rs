@@ -84,6 +84,8 @@ pub(super) struct ModelLock {
     pub(super) is_held: bool,
     /// The value that the Prepare read when it took the lock, if the transaction reads the key.
     pub(super) read: Option<Value>,
+    /// The number of keys at the start of the lock's range that Check has found unchanged.
+    pub(super) checked: u8,
     /// Whether the transaction's primary shard lists this lock as committed. In a split, that list moves with the
     /// transaction's primary key.
     pub(super) is_listed: bool,

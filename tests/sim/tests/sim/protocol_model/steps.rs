@@ -6,7 +6,7 @@ use std::fmt;
 use super::{
     Fault, Model,
     scenario::{A, B, C, KEYS, SHARDS_MAX, Value},
-    state::{KEY_NAMES, Key, Revision, State, Verdict},
+    state::{KEY_NAMES, Key, ModelLock, Revision, State, Verdict},
 };
 
 /// Identifies a lock by its key and revision. Traces print the second lock on key b as `b2`.
@@ -26,6 +26,7 @@ pub(super) type NamedLocks = [Option<Revision>; KEYS];
 #[derive(Clone, Copy)]
 pub(super) enum Step {
     Prepare { txn: usize, shard: usize, keys: [bool; KEYS] },
+    Check { lock: LockName },
     Decide { txn: usize, shard: usize, locks: NamedLocks },
     Resolve { txn: usize, shard: usize, lock: Option<LockName> },
     Finish { lock: LockName, verdict: Verdict },
@@ -75,7 +76,10 @@ impl Model {
         let transaction = &self.scenario.transactions[txn];
         let map = &self.scenario.maps[map];
         let primary = map[transaction.primary_key];
-        for shard in (0..SHARDS_MAX).filter(|&shard| shard != primary) {
+        let locks_primary = (0..KEYS).any(|key| transaction.uses[key].starts_range && map[key] == primary)
+            && !self.has(Fault::RangeInPrimaryIsNotLocked);
+        let is_prepared = |shard: usize| shard != primary || locks_primary;
+        for shard in (0..SHARDS_MAX).filter(|&shard| is_prepared(shard)) {
             let keys = [A, B, C].map(|key| transaction.uses[key].is_used() && map[key] == shard);
             if keys != [false; KEYS] {
                 steps.push(Step::Prepare { txn, shard, keys });
@@ -85,10 +89,12 @@ impl Model {
 
         // For each foreign key, a coordinator may know of any lock that the transaction ever held on it.
         let mut choices: Vec<NamedLocks> = vec![[None; KEYS]];
-        for key in (0..KEYS).filter(|&key| transaction.uses[key].is_used() && map[key] != primary) {
+        for key in (0..KEYS).filter(|&key| transaction.uses[key].is_used() && is_prepared(map[key])) {
             for mut locks in std::mem::take(&mut choices) {
                 for revision in 1..=state.keys[key].newest {
-                    if self.is_same_identity(txn, state.keys[key].lock(revision).owner()) {
+                    let lock = state.keys[key].lock(revision);
+                    let is_checked = self.next_to_check(lock, key).is_none() || self.has(Fault::NoCheck);
+                    if self.is_same_identity(txn, lock.owner()) && is_checked {
                         locks[key] = Some(revision);
                         choices.push(locks);
                     }
@@ -108,6 +114,9 @@ impl Model {
                 steps.push(Step::Resolve { txn, shard: map[self.primary_key(txn)], lock: Some(name) });
             }
         }
+        if self.next_to_check(lock, name.key).is_some() {
+            steps.push(Step::Check { lock: name });
+        }
         if lock.may_commit {
             steps.push(Step::Finish { lock: name, verdict: Verdict::Commit });
         }
@@ -119,6 +128,13 @@ impl Model {
         if is_said_gone {
             steps.push(Step::Forget { lock: name });
         }
+    }
+
+    /// Returns the next key that Check has to compare for `lock`, which is on the key with index `at`.
+    pub(super) fn next_to_check(&self, lock: &ModelLock, at: usize) -> Option<usize> {
+        let uses = &self.scenario.transactions[lock.owner()].uses;
+        let next = at + usize::from(lock.checked);
+        (uses[at].starts_range && uses.get(next)?.scanned.is_some()).then_some(next)
     }
 
     /// Returns whether the model has to track the `Finish` messages that release this lock. Those messages have no
@@ -138,6 +154,7 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Prepare { txn, shard, .. } => write!(f, "Prepare T{txn} in shard {shard}"),
+            Self::Check { lock } => write!(f, "Check one key for {lock}"),
             Self::Decide { txn, shard, locks } => {
                 write!(f, "Decide T{txn} in shard {shard}")?;
                 names(locks).try_for_each(|lock| write!(f, ", {lock}"))

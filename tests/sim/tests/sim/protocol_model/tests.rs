@@ -6,7 +6,7 @@
 
 use super::{
     Model,
-    scenario::{A, ABSENT, B, C, DELETE, INITIAL, READ, Scenario, UNUSED, put, require, transaction},
+    scenario::{A, ABSENT, B, C, DELETE, INITIAL, READ, Scenario, UNUSED, put, require, scanned, transaction},
 };
 
 /// A scenario in which two transactions both have `a` as their primary key and both lock key `b`, so their committed
@@ -130,6 +130,41 @@ pub(super) const WRITE_SKEW: Scenario = Scenario {
 
 /// Checks all reachable states of the scenario, and returns how many there are. The tests of small scenarios assert
 /// this count, so that the explored state space can't shrink unnoticed.
+/// A scenario in which T0 has scanned `b` and `c`, and found `c` absent. A split moves that range, and T1 creates `c`
+/// in its primary shard.
+pub(super) const RANGE_MOVES: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [put(2), scanned(INITIAL), scanned(ABSENT)]),
+        transaction(1, [READ, UNUSED, put(3)]),
+    ],
+    maps: &[[0, 1, 1], [0, 2, 2]],
+    writes: &[(C, ABSENT), (C, 4)],
+    locks_per_key: 2,
+};
+
+/// A scenario in which T1 locks a key in the range of T0. The range shares the primary shard until a split.
+pub(super) const RANGE_AND_PREPARE: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [UNUSED, scanned(INITIAL), scanned(INITIAL)]),
+        transaction(1, [put(3), UNUSED, DELETE]),
+    ],
+    maps: &[[0, 0, 0], [0, 1, 1]],
+    writes: &[],
+    locks_per_key: 2,
+};
+
+/// A scenario in which two transactions scan the same range in their primary shard, and write different keys of it. At
+/// most one of them may commit.
+pub(super) const ONE_RANGE: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [scanned(INITIAL).and_put(2), scanned(INITIAL), UNUSED]),
+        transaction(1, [scanned(INITIAL), scanned(INITIAL).and_put(3), UNUSED]),
+    ],
+    maps: &[[0, 0, 0]],
+    writes: &[(B, 4)],
+    locks_per_key: 2,
+};
+
 #[track_caller]
 fn walk(scenario: Scenario) -> usize {
     let coverage = match (Model { scenario, fault: None }).search(|_| true) {
@@ -203,6 +238,22 @@ fn two_readers_meet_a_writer_and_a_split() {
 #[test]
 fn shared_locks_allow_no_write_skew() {
     assert_eq!(walk(WRITE_SKEW), 18_107);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_split_moves_a_locked_range() {
+    assert_eq!(walk(RANGE_MOVES), 67_580);
+}
+
+#[test]
+fn a_range_meets_a_write_lock() {
+    assert_eq!(walk(RANGE_AND_PREPARE), 35_137);
+}
+
+#[test]
+fn two_transactions_write_to_one_range_in_their_primary_shard() {
+    assert_eq!(walk(ONE_RANGE), 33_510);
 }
 
 mod large {

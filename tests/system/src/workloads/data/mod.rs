@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`transfers`] | a bank's accounts always have the same sum, whether in one shard or many; counters count each increment once |
 //! | [`sales`] | a stock with a lower bound is never oversold, and stock plus orders is constant |
+//! | [`seats`] | transactions that scan a range and add to it never exceed its capacity, and never see the same contents |
 //! | [`readers`] | transactions that read one key never commit on a stale value, and its writer gets through |
 //! | [`watches`] | each watcher receives each acknowledged put once and in order, unless it is first notified of lost history; a final scan agrees |
 //! | [`locks`] | fencing tokens increase, and no fenced write commits after a later holder acquired the lock |
@@ -26,6 +27,7 @@ mod locks;
 mod publishes;
 mod readers;
 mod sales;
+mod seats;
 mod snapshots;
 mod topics;
 mod transfers;
@@ -72,7 +74,7 @@ pub struct DataLoad {
 /// Selects which of the invariant-checking workloads to run.
 #[derive(Clone, Debug, Default)]
 pub struct WorkloadSelection {
-    /// Whether to run the `transfers`, `sales`, `readers`, `watches`, `locks` and `deadlines` workloads.
+    /// Whether to run the `transfers`, `sales`, `seats`, `readers`, `watches`, `locks` and `deadlines` workloads.
     pub data: bool,
     /// Whether to run the `topics` workload. It requires nodes that support topics, and permissions on more keys than
     /// the other workloads need.
@@ -178,6 +180,7 @@ impl DataLoad {
             workloads.extend([
                 tokio::spawn(transfers::run(task("transfers"))),
                 tokio::spawn(sales::run(task("sales"))),
+                tokio::spawn(seats::run(task("seats"))),
                 tokio::spawn(readers::run(task("readers"))),
                 tokio::spawn(watches::run(task("watches"))),
                 tokio::spawn(locks::run(task("locks"))),

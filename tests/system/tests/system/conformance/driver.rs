@@ -83,6 +83,7 @@ struct Increment {
 #[serde(default, deny_unknown_fields)]
 struct Parts {
     require: Vec<Part>,
+    require_empty: Vec<Range>,
     get: Vec<Part>,
     put: Vec<Put>,
     delete: Vec<Part>,
@@ -262,6 +263,9 @@ fn transaction(client: &Client, parts: Parts) -> Transaction {
     let mut transaction = Transaction::new();
     for part in parts.require {
         transaction = transaction.require(part.key, Revision(part.revision));
+    }
+    for range in parts.require_empty {
+        transaction = transaction.require_empty(range.keys());
     }
     for part in parts.get {
         transaction = transaction.get(part.key);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use kv_core::{
     command::{
-        CommandOutcome, Transacted, Transaction,
+        CommandOutcome, RangeRequirement, Transacted, Transaction,
         two_phase::{
             AbortReason, Change, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
             StepOutcome,
@@ -88,14 +88,23 @@ impl Shard {
     }
 
     pub(super) fn is_locked(&self, key: &Key) -> bool {
-        self.locks.values().any(|lock| lock.key == *key)
+        self.locks.values().any(|lock| lock.key == *key || is_in_range_of(lock, key))
     }
 
     /// Returns whether another transaction's `lock` keeps `transaction` from using the locked key.
     pub(super) fn conflicts(&self, lock: &KeyLock, transaction: &Transaction) -> bool {
         let is_shared = lock.intent == Intent::Keep && self.level() >= Level(6);
         let is_locked_key = |key: &Key| *key == lock.key;
-        if is_shared { transaction.written_keys().any(is_locked_key) } else { transaction.keys().any(is_locked_key) }
+        let is_in_own_range =
+            |range: &RangeRequirement| (range.from.as_bytes()..&range.to).contains(&lock.key.as_bytes());
+        if transaction.written_keys().any(|key| is_in_range_of(lock, key)) {
+            return true;
+        }
+        if is_shared {
+            transaction.written_keys().any(is_locked_key)
+        } else {
+            transaction.keys().any(is_locked_key) || transaction.ranges.iter().any(is_in_own_range)
+        }
     }
 
     fn prepare(&mut self, Prepare { owner, part, .. }: &Prepare) -> StepAnswer {
@@ -129,7 +138,9 @@ impl Shard {
                 self.header.revision = self.header.revision.next();
                 let is_additional = self.locks.values().any(|lock| lock.key == *key && !lock.is_additional);
                 let revision = self.header.revision;
-                let lock = KeyLock { key: key.clone(), owner: *owner, revision, intent, is_additional };
+                let range_end =
+                    part.ranges.iter().filter(|range| range.from == *key).map(|range| range.to.clone()).max();
+                let lock = KeyLock { key: key.clone(), owner: *owner, revision, intent, is_additional, range_end };
                 self.set_lock(lock.id(), Some(lock));
             }
             let entry = self.entries.get(key).filter(|_| part.reads.contains(key)).map(|held| held.entry.clone());
@@ -258,6 +269,10 @@ impl Shard {
             self.sum.subtract(&commit_list_key(primary, lock), &[]);
         }
     }
+}
+
+fn is_in_range_of(lock: &KeyLock, key: &Key) -> bool {
+    lock.range_end.as_ref().is_some_and(|end| (lock.key.as_bytes()..end).contains(&key.as_bytes()))
 }
 
 pub(super) fn outcome_of(reason: AbortReason) -> CommandOutcome {

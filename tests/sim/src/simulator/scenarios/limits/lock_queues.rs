@@ -40,7 +40,7 @@ pub(crate) fn slow_syncs(plan: &mut Plan) {
 }
 
 /// Stops the random workload, and returns a hash tag of each shard, in random order.
-fn begin(stage: &mut ScenarioDriver) -> Result<Vec<usize>, &'static str> {
+pub(super) fn begin(stage: &mut ScenarioDriver) -> Result<Vec<usize>, &'static str> {
     stage.until("all shards have lock queues", |world| {
         SHARDS.iter().all(|shard| world.observer.level(*shard) >= Some(Level::LOCK_QUEUES))
     })?;

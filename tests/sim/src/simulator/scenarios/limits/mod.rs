@@ -9,6 +9,7 @@ mod deletes;
 mod expiry;
 mod heavy_writers;
 mod lock_queues;
+mod range_locks;
 mod scans;
 mod shared_locks;
 mod steps;
@@ -63,6 +64,16 @@ const SCENARIOS: &[Scenario] = &[
     ("a transaction locks the counter of a flash sale", lock_queues::slow_syncs, lock_queues::flash_sale),
     ("the coordinators of waiting transactions are gone", lock_queues::four_shards, lock_queues::abandoned_waiters),
     ("more callers write a key than it can serve", lock_queues::slow_syncs, lock_queues::overloaded_key),
+    (
+        "many transactions write to the range that they scan",
+        lock_queues::four_shards,
+        range_locks::writers_of_one_range,
+    ),
+    (
+        "many transactions scan a range that is rarely written",
+        lock_queues::four_shards,
+        range_locks::readers_of_one_range,
+    ),
 ];
 
 /// Number of scenarios that check latency and resource limits. Any range of this many consecutive seeds runs each

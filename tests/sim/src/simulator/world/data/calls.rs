@@ -92,7 +92,8 @@ fn command_of(operation: &Operation) -> Command {
 impl World {
     pub(super) fn begin_call(&mut self, client: usize) {
         let ttl = Ttl::from_millis(self.plan.data.ttl_millis_max).expect("the plan's times are short");
-        if let Some(sale) = self.data.draw_sale(self.plan.data.spread_percent, ttl) {
+        if let Some(mut sale) = self.data.draw_sale(self.plan.data.spread_percent, ttl) {
+            self.add_ranges(&mut sale);
             self.transact(client, sale);
             return;
         }
@@ -102,8 +103,13 @@ impl World {
         if self.plan.data.spread_percent > 0 && self.data.rng.u32(..100) < self.plan.data.spread_percent {
             return self.begin_cross_shard(client);
         }
-        let operation = self.data.draw_operation(self.plan.data.ttl_millis_max);
-        self.call(client, operation);
+        match self.data.draw_operation(self.plan.data.ttl_millis_max) {
+            Operation::Transact(mut transaction) => {
+                self.add_ranges(&mut transaction);
+                self.transact(client, *transaction)
+            }
+            write => self.call(client, write),
+        };
     }
 
     /// Sends a transaction that increments one or two counters, sometimes by enough to overflow. Also sends a write

@@ -48,7 +48,8 @@ impl World {
         if self.plan.data.shared_percent > 0 && self.data.rng.u32(..100) < self.plan.data.shared_percent {
             return self.begin_readers_of_one_key(client);
         }
-        let transaction = self.data.draw_cross_shard(self.plan.data.ttl_millis_max);
+        let mut transaction = self.data.draw_cross_shard(self.plan.data.ttl_millis_max);
+        self.add_ranges(&mut transaction);
         self.call_cross_shard(client, transaction, self.now + self.plan.workload.deadline_micros);
     }
 

@@ -12,6 +12,7 @@ mod bounds;
 mod calls;
 mod cross_shard;
 pub(crate) mod forger;
+mod ranges;
 mod scans;
 mod topics;
 mod watches;
@@ -115,6 +116,8 @@ pub(crate) struct DataClients {
     bounds_rng: Rng,
     /// The random stream that gives TTLs to the increments in transactions.
     counter_ttl_rng: Rng,
+    /// The random stream for range requirements, or `None` if the run has none.
+    ranges_rng: Option<Rng>,
 }
 
 impl DataClients {
@@ -140,6 +143,7 @@ impl DataClients {
             is_after_loss: false,
             bounds_rng: plan.stream("bounds"),
             counter_ttl_rng: plan.stream("counter TTLs"),
+            ranges_rng: (plan.data.spread_percent > 0).then(|| plan.stream("ranges")),
         }
     }
 

@@ -71,6 +71,15 @@ fn a_repeated_hold_does_not_move_the_cut_index() {
     check(Scenario { repeats_hold: true, ..PUTS }, &[(AnyTicketPasses, Cycle)]);
 }
 
+/// A transaction with a range locks keys in its own primary shard.
+#[test]
+fn a_lock_in_the_primary_shard_tears_no_snapshot_or_backup() {
+    for mode in [Snapshot, Backup] {
+        let scenario = Scenario { shards: &[&[A, B], &[X]], modes: [mode; 3], ..PUTS };
+        check(scenario, &[(NoLockCommits, Torn), (EveryLockCommits, Torn)]);
+    }
+}
+
 #[test]
 fn callers_share_a_cut() {
     check(Scenario { has_second_caller: true, ..PUTS }, &[(CallerJoinsLate, Cycle)]);

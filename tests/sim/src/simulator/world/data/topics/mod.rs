@@ -155,11 +155,14 @@ impl World {
         let client = if is_draining { 0 } else { user % self.clients.len() };
         self.data.topics.open.insert(number, (user, client));
         let wait_millis = if let Operation::AwaitMessages(wait) = &operation { wait.millis } else { 0 };
-        let Operation::Transact(transaction) = operation else {
+        let Operation::Transact(mut transaction) = operation else {
             let deadline = self.now + self.plan.workload.deadline_micros + 1_000 * wait_millis;
             return self.open(client, operation, deadline, None, Some(number), None);
         };
 
+        if !transaction.mutations.is_empty() && transaction.is_spread() {
+            self.add_ranges(&mut transaction);
+        }
         transaction.topic.iter().for_each(|command| self.data.topic_checker.called(command, self.now));
         if !self.transact(client, *transaction) {
             self.data.topics.open.remove(&number);
