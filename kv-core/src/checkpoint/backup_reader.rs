@@ -27,9 +27,12 @@ use crate::{
         meta::is_users_key,
         record::{
             SPACE_ENTRIES, SPACE_LOCKS,
-            codec::{decode_record, parse_commit_list_key},
+            codec::{decode_record, parse_additional_lock_key, parse_commit_list_key},
         },
-        transactions::locks::{Intent, KeyLock},
+        transactions::{
+            groups::committed_writes,
+            locks::{Intent, KeyLock},
+        },
     },
     storage::disk::FileSource,
 };
@@ -92,10 +95,12 @@ impl BackupReader {
     fn collect_record(&mut self, shard: &BackupShard, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if shard.own_key(SPACE_ENTRIES, key).is_some() {
             self.keys += decode_record(record).map(|_| 1)?;
-        } else if shard.own_key(SPACE_LOCKS, key).is_some() {
-            // The locks of additional readers are in another key space. They hold no writes, so they are not needed.
+        } else if shard.own_key(SPACE_LOCKS, key).is_some()
+            || parse_additional_lock_key(key).is_some_and(|(_, name)| shard.owns_position(ring::position(name)))
+        {
             // Copy the bytes so that a lock doesn't keep a whole read buffer alive.
-            self.locks.push(KeyLock::decode(&Bytes::copy_from_slice(key), Bytes::copy_from_slice(&record))?);
+            let lock = KeyLock::decode(&Bytes::copy_from_slice(key), Bytes::copy_from_slice(&record))?;
+            self.locks.extend(Some(lock).filter(|lock| lock.intent != Intent::Keep));
         } else if is_users_key(key) {
             self.users = Users::decode(record)?;
         }
@@ -123,8 +128,10 @@ impl BackupReader {
     /// The reader learns those decisions when it verifies `primary`. Until then, [`Self::entries`] yields the old
     /// values of these keys.
     pub fn keys_decided_by(&self, primary: &BackupShard) -> impl Iterator<Item = &Key> {
-        let writes = self.locks.iter().filter(|lock| matches!(lock.intent, Intent::Put(..) | Intent::Delete));
-        writes.filter(|lock| primary.owns_position(lock.owner.primary)).map(|lock| &lock.key)
+        // Each member of a counter group has its own primary shard, and the group itself has none.
+        let writes = self.locks.iter().filter(|lock| !matches!(lock.intent, Intent::Group(_)));
+        let decided = writes.filter(|lock| primary.owns_position(lock.owner.primary));
+        decided.map(|lock| &lock.key).collect::<BTreeSet<_>>().into_iter()
     }
 
     /// Calls `on_entry` once for each entry of a shard, in key order. All shards must have been verified first.
@@ -146,13 +153,14 @@ impl BackupReader {
 
     /// Returns the locks that committed transactions hold on keys that start with `prefix` and lie in the shard's hash
     /// range.
-    pub(super) fn committed_locks(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<&Key, &KeyLock> {
+    pub(super) fn committed_locks(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<Key, KeyLock> {
         // A lock is committed if and only if it is in its primary shard's commit list. Keys under any other lock keep
         // their old values.
-        let is_committed = |lock: &&KeyLock| self.commit_list.contains(&(lock.owner.primary, lock.id()));
+        let is_committed = |lock: &KeyLock| self.commit_list.contains(&(lock.owner.primary, lock.id()));
         let is_wanted =
             |lock: &&KeyLock| shard.owns_position(lock.id().position) && lock.key.as_bytes().starts_with(prefix);
-        self.locks.iter().filter(is_wanted).filter(is_committed).map(|lock| (&lock.key, lock)).collect()
+        let writes = committed_writes(self.locks.iter().filter(is_wanted), is_committed);
+        writes.into_iter().map(|lock| (lock.key.clone(), lock)).collect()
     }
 }
 
@@ -162,7 +170,7 @@ pub(super) struct Entries<'a> {
     shard: &'a BackupShard,
     prefix: &'a [u8],
     records: Records,
-    committed: BTreeMap<&'a Key, &'a KeyLock>,
+    committed: BTreeMap<Key, KeyLock>,
     /// The next entry read from the checkpoint files. It is buffered here while committed transaction writes to smaller
     /// keys are returned first, which keeps the output in key order.
     stored: Option<BackupEntry>,
@@ -173,7 +181,7 @@ pub(super) struct Entries<'a> {
 
 impl<'a> Entries<'a> {
     pub(super) fn open(
-        reader: &'a BackupReader,
+        reader: &BackupReader,
         files: &mut dyn FileSource,
         shard: &'a BackupShard,
         prefix: &'a [u8],
@@ -198,7 +206,7 @@ impl<'a> Entries<'a> {
             };
             let lock = due.remove();
             let replaced = self.stored.take_if(|stored| stored.key == lock.key);
-            if let Some(written) = entry_written_by(lock, replaced.and_then(|replaced| replaced.ttl)) {
+            if let Some(written) = entry_written_by(&lock, replaced.and_then(|replaced| replaced.ttl)) {
                 return Ok(Some(written));
             }
         }

@@ -93,7 +93,11 @@ pub enum IncrementError {
 /// # Errors
 /// Fails if the value is not a valid counter, or the sum violates `bounds` or overflows.
 pub fn add(value: Option<&[u8]>, by: i64, bounds: Bounds) -> Result<i64, IncrementError> {
-    let value = value.map_or(Some(0), parse).ok_or(IncrementError::NoNumber)?;
+    add_to(value.map_or(Some(0), parse).ok_or(IncrementError::NoNumber)?, by, bounds)
+}
+
+/// Returns the sum of `value` and `by`, unless it violates `bounds` or overflows.
+pub(crate) fn add_to(value: i64, by: i64, bounds: Bounds) -> Result<i64, IncrementError> {
     // A sum that overflows has passed any bound in its direction, and is reported as a violation of that bound.
     let sum = value.saturating_add(by);
     if (by <= 0 && sum < bounds.at_least) || (by >= 0 && sum > bounds.at_most) {

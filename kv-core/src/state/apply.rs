@@ -10,7 +10,7 @@ use super::{
     memtable::tables::Tree,
     record::{codec::child_session_key, token_state},
     sessions::{CachedOutcome, LastApplied, encode_session},
-    transactions::two_phase::Participant,
+    transactions::{locks::Intent, two_phase::Participant},
 };
 use crate::{
     model::{
@@ -363,7 +363,8 @@ impl ShardState {
         }
 
         point!(ShardSplit);
-        point!(SplitMovedSharedLock if self.locks().any(|lock| lock.is_additional && lock.id().position >= split.cut));
+        point!(SplitMovedSharedLock if self.locks().any(|lock| lock.is_additional && lock.intent == Intent::Keep && lock.id().position >= split.cut));
+        point!(SplitMovedCounterGroup if self.locks().any(|lock| matches!(lock.intent, Intent::Add(_)) && lock.id().position >= split.cut));
         point!(SplitMovedRangeLock if self.locks().any(|lock| lock.range_end.is_some() && lock.id().position >= split.cut));
         // A client may retry a write after its key has moved, so the child shard needs the cached outcomes.
         for (id, session) in self.sessions.iter() {

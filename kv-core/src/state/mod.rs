@@ -111,7 +111,8 @@ impl ShardState {
             }
         }
 
-        point!(SharedLockLoaded if locks.iter().any(|lock| lock.is_additional));
+        point!(SharedLockLoaded if locks.iter().any(|lock| lock.is_additional && locks.group(&lock.key).is_none()));
+        point!(CounterGroupLoaded if locks.iter().any(|lock| locks.group(&lock.key).is_some()));
         point!(RangeLockLoaded if locks.iter().any(|lock| lock.range_end.is_some()));
 
         let memtables = Memtables::default();

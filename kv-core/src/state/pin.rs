@@ -20,7 +20,10 @@ use super::{
         tables::{Footprint, Memtables, RECORD_COST_BYTES, Tree},
     },
     record::codec::entry_key,
-    transactions::locks::{Intent, KeyLock},
+    transactions::{
+        groups::committed_writes,
+        locks::{Intent, KeyLock},
+    },
 };
 use crate::{
     model::{
@@ -153,7 +156,7 @@ impl Pin {
     /// committed as of the snapshot. All other locks are dropped.
     pub(crate) fn settle(&mut self, committed: &BTreeSet<LockId>) {
         let locks = std::mem::take(&mut self.in_doubt);
-        self.committed.extend(locks.into_iter().filter(|lock| committed.contains(&lock.id())));
+        self.committed.extend(committed_writes(locks.iter(), |lock| committed.contains(&lock.id())));
         self.commit_list = Vec::new();
     }
 

@@ -124,12 +124,14 @@ impl ShardState {
             Command::Expire(due) => due.iter().for_each(|(_, key)| on_key(key)),
             Command::Step(step) => match &**step {
                 Step::Finish(locks) => {
-                    let committed = locks.iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
-                    let reads =
-                        |lock: &&KeyLock| !matches!(lock.intent, Intent::Keep | Intent::Put(_, Lifetime::Forever));
-                    committed
-                        .filter_map(|(id, _)| self.locks.get(*id))
-                        .filter(reads)
+                    let reads = |lock: &KeyLock, resolution| match lock.intent {
+                        Intent::Keep | Intent::Put(_, Lifetime::Forever) => false,
+                        Intent::Delete | Intent::Put(..) => resolution == Resolution::Commit,
+                        Intent::Group(_) | Intent::Add(_) => true,
+                    };
+                    locks
+                        .iter()
+                        .filter_map(|(id, resolution)| self.locks.get(*id).filter(|lock| reads(lock, *resolution)))
                         .for_each(|lock| on_key(&lock.key));
                 }
                 step => {

@@ -14,7 +14,7 @@ use super::{
         token_state::{self, TokenState},
     },
     sessions::Session,
-    transactions::{locks::KeyLock, two_phase},
+    transactions::{groups::CounterGroup, locks::KeyLock, two_phase},
 };
 use crate::{
     model::{
@@ -247,6 +247,16 @@ impl ShardState {
     /// Iterates over the locks that conflict with an `access` to `key`.
     pub(crate) fn conflicting_locks(&self, key: &Key, access: Access) -> impl Iterator<Item = &KeyLock> + use<'_> {
         self.locks.conflicting(key, access.is_exclusive(self.header.level))
+    }
+
+    /// Returns the counter group on `key`, if there is one.
+    pub(crate) fn counter_group(&self, key: &Key) -> Option<&CounterGroup> {
+        self.locks.group(key)
+    }
+
+    /// Returns the counter's key if `lock` is a member of a counter group.
+    pub(crate) fn counter_of(&self, lock: LockId) -> Option<&Key> {
+        self.locks.get(lock).map(|lock| &lock.key).filter(|key| self.locks.group(key).is_some())
     }
 
     /// Returns whether the transaction `owner` holds a lock on `key`.

@@ -4129,7 +4129,8 @@ pub struct WatchRequest {
     #[prost(bool, tag = "7")]
     pub generations: bool,
 }
-/// An update for one watch. Every change to a key is delivered exactly once and in order. There is no ordering between
+/// An update for one watch. Concurrent increments of a counter in transactions may count as one change.
+/// Every change to a key is delivered exactly once and in order. There is no ordering between
 /// changes in different shards.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchResponse {

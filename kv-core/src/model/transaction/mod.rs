@@ -98,20 +98,61 @@ impl Increment {
     }
 }
 
-/// The way in which a transaction uses a key. The stronger access compares greater.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// An increment that can commit concurrently with others of the same counter, because it isn't zero and its transaction
+/// doesn't read the counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Addition {
+    /// The amount to add.
+    pub by: i64,
+    /// The limits that the sum must respect.
+    pub bounds: Bounds,
+    /// The time to live that the counter gets if it is created.
+    pub ttl: Option<Ttl>,
+}
+
+impl Addition {
+    /// Returns whether both increments have the same sign, bounds and time to live.
+    pub(crate) fn has_terms_of(self, other: Self) -> bool {
+        self.by.signum() == other.by.signum() && self.bounds == other.bounds && self.ttl == other.ttl
+    }
+
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        put_u64(out, self.by.cast_unsigned());
+        self.bounds.encode(out);
+        put_varint(out, self.ttl.map_or(0, Ttl::millis));
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Decoded<Self> {
+        Ok(Self { by: reader.u64()?.cast_signed(), bounds: Bounds::decode(reader)?, ttl: Ttl::decode(reader)? })
+    }
+}
+
+/// The way in which a transaction uses a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// The key is read, or has a requirement.
     Read,
     /// The key is put, deleted or incremented, or is the head key of the topic command's partition.
     Write,
+    /// The key is a counter, and its increment may join a counter group.
+    Add(Addition),
 }
 
 impl Access {
+    /// Combines two accesses to one key. The result is `Write` if and only if they conflict.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Read, Self::Read) => self,
+            (Self::Add(one), Self::Add(other)) if one.has_terms_of(other) => self,
+            _ => Self::Write,
+        }
+    }
+
     /// Returns whether this access conflicts with other transactions' read locks, in a shard that has `level`.
     #[must_use]
     pub fn is_exclusive(self, level: Level) -> bool {
-        self == Self::Write || level < Level::SHARED_LOCKS
+        self != Self::Read || level < Level::SHARED_LOCKS
     }
 }
 
@@ -199,6 +240,19 @@ impl Transaction {
     pub fn accesses(&self) -> impl Iterator<Item = (&Key, Access)> {
         let writes = self.written_keys().count();
         self.keys().enumerate().map(move |(at, key)| (key, if at < writes { Access::Write } else { Access::Read }))
+    }
+
+    /// Like [`Self::accesses`], but reports the increments that may join a counter group as [`Access::Add`].
+    pub(crate) fn shared_accesses(&self) -> impl Iterator<Item = (&Key, Access)> {
+        self.accesses().map(|(key, access)| (key, self.addition(key).map_or(access, Access::Add)))
+    }
+
+    /// Returns the transaction's increment of `key`, if it has one that may join a counter group.
+    pub(crate) fn addition(&self, key: &Key) -> Option<Addition> {
+        let &Increment { by, bounds, ttl, .. } = self.increments.iter().find(|increment| increment.key == *key)?;
+        let is_read = self.keys().filter(|other| *other == key).nth(1).is_some()
+            || self.ranges.iter().any(|range| range.contains(key));
+        (by != 0 && !is_read).then_some(Addition { by, bounds, ttl })
     }
 
     /// Iterates over the keys that the transaction writes: first its topic partition's head key, then its counters,

@@ -6,7 +6,8 @@
 //!
 //! An attempt with hot keys first visits their shards and its primary shard, one at a time and in ring order. It waits in
 //! each shard's lock queue: for its turn in the primary shard, and for its locks elsewhere. It then prepares the
-//! remaining shards as usual, without waiting.
+//! remaining shards as usual, without waiting. It moves on from a counter as soon as the leader has admitted the
+//! increment, so the syncs of its `Prepare` steps overlap.
 //!
 //! If the primary shard has one of the transaction's ranges, it is prepared like any other shard. Its keys are locked in
 //! the same step as the range. Otherwise two transactions could lock the same range, and each would block the other's
@@ -45,6 +46,8 @@ pub(super) struct CommitAttempt {
     /// Number of keys whose lock request (the `Prepare` step) is still in flight. This counts keys rather than
     /// requests, because a shard split may divide one request into several. A request for a turn counts as one.
     unanswered: usize,
+    /// The keys whose `Prepare` is still in flight, but no longer waits in a lock queue.
+    admitted: BTreeSet<Key>,
     /// Total size of the values returned by the `Prepare` steps, in bytes.
     read_bytes: usize,
     /// The reason why the attempt must abort, if there is one.
@@ -96,9 +99,9 @@ impl CommitAttempt {
             }
 
             let mut keys = BTreeMap::new();
-            for (key, access) in transaction.accesses().filter(|(key, _)| !needs_lock(position_of(key))) {
+            for (key, access) in transaction.shared_accesses().filter(|(key, _)| !needs_lock(position_of(key))) {
                 let strongest: &mut Access = keys.entry(key.clone()).or_insert(access);
-                *strongest = access.max(*strongest);
+                *strongest = access.and(*strongest);
             }
             if !locks_primary {
                 waits.insert(owner.primary, Step::AwaitTurn(AwaitTurn { owner, keys: keys.into_iter().collect() }));
@@ -116,6 +119,7 @@ impl CommitAttempt {
             granted: Vec::new(),
             upcoming: last.into_iter().chain(waits.into_values().rev()).collect(),
             unanswered: 0,
+            admitted: BTreeSet::new(),
             read_bytes: 0,
             abort_reason: arc.is_none().then_some(AbortReason::Aborted),
             cause: None,
@@ -127,8 +131,8 @@ impl CommitAttempt {
 
     /// Handles the result of the `AwaitTurn` step.
     pub(super) fn handle_turn_result(&mut self, result: &Result<StepAnswer, ErrorKind>) {
-        assert_eq!(self.unanswered, 1, "a turn is awaited alone");
-        self.unanswered = 0;
+        assert_eq!(self.unanswered, self.admitted.len() + 1, "a turn is awaited alone");
+        self.unanswered -= 1;
         if *result != Ok(StepAnswer::Done) {
             self.fail(result.as_ref().err().copied().unwrap_or(ErrorKind::Timeout));
         }
@@ -147,7 +151,12 @@ impl CommitAttempt {
         let keys: BTreeSet<_> = part.keys().collect();
         assert!(!self.may_commit, "no Prepare is under way once the Decide is sent");
         assert!(keys.len() <= self.unanswered, "the Prepare of each key ends once");
+        if result == Ok(StepAnswer::Admitted) {
+            self.admitted.extend(keys.into_iter().cloned());
+            return 0;
+        }
         self.unanswered -= keys.len();
+        self.admitted.retain(|key| !keys.contains(key));
 
         match result {
             // The response must list exactly the keys of this part, because `Decide` relies on each of them being
@@ -198,20 +207,22 @@ impl CommitAttempt {
     }
 
     /// Returns the next step to send. After the first phase, that is `Decide` to commit, or `Resolve` to abort. Returns
-    /// `None` while any `Prepare` step is still in flight. Even a failed attempt waits for all responses, because it
+    /// `None` while the attempt has to wait for a `Prepare` step. Even a failed attempt waits for all responses, because it
     /// needs the lock ids to release the locks.
     pub(super) fn next_step(&mut self, whole: &Transaction) -> Option<Step> {
+        if self.unanswered == self.admitted.len()
+            && self.abort_reason.is_none()
+            && let Some(step) = self.upcoming.pop()
+        {
+            self.unanswered += step.transaction().map_or(1, |part| part.keys().collect::<BTreeSet<_>>().len());
+            return Some(step);
+        }
         if self.unanswered > 0 {
             return None;
         }
         assert!(!self.may_commit, "an attempt begins its second phase once");
         if self.abort_reason.is_some() {
             return Some(self.resolve());
-        }
-
-        if let Some(step) = self.upcoming.pop() {
-            self.unanswered = step.transaction().map_or(1, |part| part.keys().collect::<BTreeSet<_>>().len());
-            return Some(step);
         }
 
         self.may_commit = true;

@@ -17,9 +17,9 @@ const HOT_MICROS: u64 = 1_000_000;
 const HOT_KEYS_MAX: usize = 16_384;
 
 /// The keys on which this node's transactions recently conflicted. Maps each key's hash to the time, on the node's
-/// steady clock, until which it is hot.
+/// steady clock, until which it is hot, and to the number of the last transaction that incremented it.
 #[derive(Default)]
-pub(super) struct HotKeys(BTreeMap<u64, Time>);
+pub(super) struct HotKeys(BTreeMap<u64, (Time, Option<u64>)>);
 
 impl HotKeys {
     pub(super) fn contains(&self, key: &Key) -> bool {
@@ -30,11 +30,21 @@ impl HotKeys {
         if self.0.len() >= HOT_KEYS_MAX {
             self.0.pop_first();
         }
-        self.0.insert(xxh3_64(key.as_bytes()), steady.plus_micros(HOT_MICROS));
+        self.0.insert(xxh3_64(key.as_bytes()), (steady.plus_micros(HOT_MICROS), None));
+    }
+
+    /// Records that the transaction `number` increments `key`. A hot counter stays hot while its increments overlap, since
+    /// the members of its group don't conflict. `is_open` returns whether a transaction is still running.
+    pub(super) fn record_increment(&mut self, key: &Key, number: u64, is_open: impl Fn(u64) -> bool, steady: Time) {
+        if let Some((until, last)) = self.0.get_mut(&xxh3_64(key.as_bytes()))
+            && last.replace(number).is_some_and(|last| last != number && is_open(last))
+        {
+            *until = steady.plus_micros(HOT_MICROS);
+        }
     }
 
     pub(super) fn tick(&mut self, steady: Time) {
-        self.0.retain(|_, until| steady < *until);
+        self.0.retain(|_, (until, _)| steady < *until);
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     model::{
+        command::two_phase::StepAnswer,
         error::Error,
         types::{NodeId, RequestId, ShardId},
     },
@@ -72,7 +73,10 @@ impl OwnRequests {
         let is_own = |output: &mut Output| matches!(output, Output::Reply { request, .. } if request.is_of_node());
         for output in outputs.extract_if(first.., is_own) {
             if let Output::Reply { request, result } = output {
-                self.replies.extend(self.waiting.remove(&request).map(|requester| (requester, result)));
+                let is_final = !matches!(&result, Ok(Answer::Stepped(answer)) if **answer == StepAnswer::Admitted);
+                let requester =
+                    if is_final { self.waiting.remove(&request) } else { self.waiting.get(&request).copied() };
+                self.replies.extend(requester.map(|requester| (requester, result)));
             }
         }
     }

@@ -101,7 +101,10 @@ impl RelayedSteps {
         result: Result<StepAnswer, StepFailure>,
         outputs: &mut Vec<Output>,
     ) {
-        if let Some(RelayedStep { sender, number, .. }) = self.0.remove(&own) {
+        if let Some(&RelayedStep { sender, number, .. }) = self.0.get(&own) {
+            if result != Ok(StepAnswer::Admitted) {
+                self.0.remove(&own);
+            }
             let message = PeerMessage::StepAnswer { number, result: Box::new(result) };
             outputs.push(Output::Send { to: sender, message });
         }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     model::{
-        command::two_phase::{LockId, Resolution, Step, StepAnswer, StepFailure},
+        command::two_phase::{LockId, OnConflict, Resolution, Step, StepAnswer, StepFailure},
         error::{Error, ErrorKind},
         shard_map::CheckedMap,
         types::{NodeId, Position, ShardId, Time},
@@ -204,7 +204,7 @@ impl StepSender {
     }
 
     /// Handles the response to a two-phase commit step. Returns the step if this response completed it or caused it to
-    /// be abandoned.
+    /// be abandoned. A step that was [admitted](StepAnswer::Admitted) is returned too, but stays in flight.
     pub(super) fn handle_response(
         &mut self,
         from: NodeId,
@@ -222,6 +222,15 @@ impl StepSender {
 
         let awaited = pending.sent_to.filter(|(node, _)| *node == from).map(|(_, shard)| shard);
         match (result, awaited) {
+            (Ok(StepAnswer::Admitted), _) => {
+                // The transaction will now take higher keys, so a resent copy of this step must not wait.
+                if let Step::Prepare(prepare) = &mut pending.step {
+                    prepare.on_conflict = OnConflict::Refuse;
+                    let (step, purpose) = (pending.step.clone(), pending.purpose);
+                    self.keep(number, pending);
+                    return Some(EndedStep { step, purpose, result: Ok(StepAnswer::Admitted) });
+                }
+            }
             // A successful response comes from the shard's Raft log, so it is valid no matter which send it belongs to.
             (Ok(answer), _) => {
                 if let Some(shard) = awaited.filter(|shard| shards.replicas.get(*shard).is_none()) {

@@ -188,6 +188,13 @@ impl Transactions {
             }
         };
 
+        // A counter in the primary shard needs no lock, so it may cool down.
+        for increment in
+            transaction.increments.iter().filter(|it| waits && !primary.is_some_and(|state| state.owns(&it.key)))
+        {
+            self.hot.record_increment(&increment.key, number, |other| self.open.contains_key(&other), cx.steady);
+        }
+
         let (attempt, step) = CommitAttempt::begin(&transaction, stamp, primary, waits.then_some(&self.hot), cx.map);
         self.set_phase(number, Phase::Attempting(Box::new(attempt)));
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
@@ -202,7 +209,7 @@ impl Transactions {
     /// Queues a transaction on the first hot key that it has to lock for writing. Returns whether it must wait.
     ///
     /// A key whose revision the transaction requires doesn't count. Such writers wait at the key's leader, which fails
-    /// all of them together once the key changes.
+    /// all of them together once the key changes. Nor does a counter whose lock the transaction can share.
     fn queue_behind_writers(
         &mut self,
         number: u64,
@@ -212,7 +219,9 @@ impl Transactions {
     ) -> bool {
         let is_required = |key: &Key| transaction.requirements.iter().any(|(required, _)| required == key);
         let keys = transaction.written_keys().filter(|key| self.hot.contains(key) && !primary.owns(key));
-        let key = keys.filter(|key| !is_required(key)).min_by_key(|key| (position_of(key), *key));
+        let key = keys
+            .filter(|key| !is_required(key) && transaction.addition(key).is_none())
+            .min_by_key(|key| (position_of(key), *key));
         let Some(key) = key.filter(|_| !self.writers.contains(number)) else { return false };
 
         // A client resends its request if the response takes long. The copy only has to fetch the outcome if there is

@@ -335,6 +335,6 @@ fn revision_of(stored: Option<&StoredEntry>) -> Revision {
     stored.map_or(Revision(0), |stored| stored.entry.revision)
 }
 
-pub(super) fn find_granted<'a>(granted: &'a [GrantedLock], key: &Key) -> Option<&'a GrantedLock> {
+pub(crate) fn find_granted<'a>(granted: &'a [GrantedLock], key: &Key) -> Option<&'a GrantedLock> {
     granted.binary_search_by(|granted| granted.key.cmp(key)).ok().map(|at| &granted[at])
 }

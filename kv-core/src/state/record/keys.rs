@@ -10,7 +10,7 @@
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
 //! | `m` | kind (1 byte), id (8 bytes, big-endian) | see [`meta`](crate::state::meta) | meta shard only, from level 2 on |
 //! | `p` | primary shard's position, lock's position, lock's revision (8 bytes each, big-endian) | empty | until a `Forget` step removes it |
-//! | `r` | lock's revision (8 bytes, big-endian), user key | a read lock that was granted while the key had an `l` record; from level 6 on | until the lock is released |
+//! | `r` | lock's revision (8 bytes, big-endian), user key | a read lock that was granted while the key had an `l` record, from level 6 on; or a member of a counter group, from level 7 on | until the lock is released |
 //! | `s` | session id (8 bytes, big-endian) | the session and its cached outcomes | until evicted |
 //! | `t` | split child's id, session id (8 bytes each, big-endian) | the session as of the split | until the child serves independently |
 
@@ -22,7 +22,8 @@ pub const SPACE_DEADLINES: u8 = b'd';
 pub const SPACE_ENTRIES: u8 = b'k';
 /// First byte of the record keys that store transaction locks, at most one for each user key.
 pub const SPACE_LOCKS: u8 = b'l';
-/// First byte of the record keys that store the read locks of a key's additional readers.
+/// First byte of the record keys that store the read locks of a key's additional readers, and the members of its
+/// counter group.
 pub const SPACE_ADDITIONAL_LOCKS: u8 = b'r';
 /// First byte of the record keys that store the commit list. A transaction's primary shard uses this list to record
 /// which of the transaction's locks in other shards are committed.

@@ -8,6 +8,7 @@ mod data;
 mod dropped;
 mod gaps;
 mod golden;
+mod groups;
 mod model;
 mod range_locks;
 mod rejected_writes;

@@ -7,7 +7,8 @@
 //!
 //! A key has either one write lock or any number of read locks, each with its own [`LockId`]. Below level 6 it has at
 //! most one lock of either kind. A lock is stored under its key alone if that record is free. Only a reader that finds
-//! the record taken gets an *additional* record, so an uncontended key reuses one record key.
+//! the record taken gets an *additional* record, so an uncontended key reuses one record key. The write
+//! lock of a [counter group](super::groups) is stored under its key, and its members get additional records.
 //!
 //! A *range lock* is part of the lock on the range's lower bound. It therefore has no id or record of its own, and is
 //! released, recovered and moved by a split together with that lock.
@@ -21,9 +22,10 @@ use std::{
 
 use bytes::Bytes;
 
+use super::groups::CounterGroup;
 use crate::{
     model::{
-        codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
+        codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
         command::{
             Lifetime, RangeRequirement, Transaction,
             transaction::Access,
@@ -64,13 +66,13 @@ const RANGE_TAG: u8 = 4;
 pub struct KeyLock {
     /// The locked key.
     pub key: Key,
-    /// The transaction that holds the lock.
+    /// The transaction that holds the lock. For a counter group, this is its first member.
     pub owner: TransactionId,
     /// The shard revision that was allocated when the lock was acquired.
     pub revision: Revision,
     /// The change to apply to the key if the transaction commits.
     pub intent: Intent,
-    /// Whether this is a read lock that is stored under its revision and key, because another reader had the key's own
+    /// Whether the lock is stored under its revision and key, because another reader or a counter group had the key's own
     /// lock record.
     pub is_additional: bool,
     /// If set, the transaction also has a read lock on all keys from `key` up to this exclusive bound, whether or not
@@ -87,6 +89,10 @@ pub enum Intent {
     Delete,
     /// Sets the key to this value. If the value has a time to live, it starts when the lock is released.
     Put(Value, Lifetime),
+    /// Writes the sum of a counter group, once its last member has finished.
+    Group(Box<CounterGroup>),
+    /// Adds this amount to the key's counter group. A lock with this intent is a *member* of the group.
+    Add(i64),
 }
 
 impl KeyLock {
@@ -110,6 +116,14 @@ impl KeyLock {
         match &self.intent {
             Intent::Keep => put_u8(&mut out, 0),
             Intent::Delete => put_u8(&mut out, 1),
+            Intent::Group(group) => {
+                put_u8(&mut out, 5);
+                group.encode(&mut out);
+            }
+            Intent::Add(by) => {
+                put_u8(&mut out, 6);
+                put_u64(&mut out, by.cast_unsigned());
+            }
             Intent::Put(value, Lifetime::Kept) => {
                 put_u8(&mut out, 3);
                 out.extend_from_slice(value.as_bytes());
@@ -153,16 +167,29 @@ impl KeyLock {
                 )
             }
             3 => Intent::Put(Value::new(reader.rest()).map_err(|_| NO_LOCK)?, Lifetime::Kept),
+            5 => {
+                let group = CounterGroup::decode(&mut reader)?;
+                reader.finish().map(|()| Intent::Group(Box::new(group)))?
+            }
+            6 => {
+                let by = reader.u64()?.cast_signed();
+                reader.finish().map(|()| Intent::Add(by))?
+            }
             _ => return Err(NO_LOCK),
         };
 
+        let is_member = matches!(intent, Intent::Add(_));
         let (name, is_additional) = match (record_key.split_first(), parse_additional_lock_key(record_key)) {
-            (Some((&SPACE_LOCKS, name)), _) => (name, false),
-            (_, Some((stored, name))) if stored == revision && intent == Intent::Keep => (name, true),
+            (Some((&SPACE_LOCKS, name)), _) if !is_member => (name, false),
+            (_, Some((stored, name))) if stored == revision && (is_member || intent == Intent::Keep) => (name, true),
             _ => return Err(NO_LOCK),
         };
         let key = Key::new(record_key.slice_ref(name)).map_err(|_| NO_LOCK)?;
         Ok(Self { key, owner, revision, intent, is_additional, range_end })
+    }
+
+    fn group(&self) -> Option<&CounterGroup> {
+        if let Intent::Group(group) = &self.intent { Some(group) } else { None }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -180,9 +207,9 @@ impl KeyLock {
 /// transactions which this shard committed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
-    /// The locks that are stored under their key alone. These include all write locks.
+    /// The locks that are stored under their key alone. These include all write locks and counter groups.
     by_key: BTreeMap<Bytes, KeyLock>,
-    /// The additional read locks of each key that has any.
+    /// The additional read locks, or the members of the counter group, of each key that has any.
     additional: BTreeMap<Bytes, BTreeMap<TransactionId, KeyLock>>,
     /// The key and the owner of every lock.
     by_id: BTreeMap<LockId, (Bytes, TransactionId)>,
@@ -261,14 +288,28 @@ impl Locks {
     /// Returns the write lock on `key`, or one of its read or range locks. Returns `None` if the key is not locked.
     #[inline]
     pub(crate) fn of(&self, key: &Key) -> Option<&KeyLock> {
-        if self.is_empty() { None } else { self.conflicting(key, true).next() }
+        // For a counter group, return the group's own lock, which outlasts its members.
+        if self.is_empty() {
+            None
+        } else {
+            self.by_key.get(key.as_bytes()).or_else(|| self.conflicting(key, true).next())
+        }
+    }
+
+    /// Returns the counter group on `key`, if there is one.
+    pub(crate) fn group(&self, key: &Key) -> Option<&CounterGroup> {
+        self.by_key.get(key.as_bytes())?.group()
     }
 
     /// Iterates over the locks that conflict with an access to `key`. An exclusive access conflicts with every lock
-    /// on the key or on a range around it, and any other access only with a write lock.
+    /// on the key or on a range around it, and any other access only with a write lock. A counter group is
+    /// represented by its members.
     pub(crate) fn conflicting(&self, key: &Key, is_exclusive: bool) -> impl Iterator<Item = &KeyLock> + use<'_> {
         let first = self.by_key.get(key.as_bytes()).filter(|lock| is_exclusive || lock.intent != Intent::Keep);
-        let additional = self.additional.get(key.as_bytes()).filter(|_| is_exclusive);
+        let additional = self.additional.get(key.as_bytes());
+        let has_members =
+            additional.and_then(|all| all.values().next()).is_some_and(|lock| lock.intent != Intent::Keep);
+        let (first, additional) = (first.filter(|_| !has_members), additional.filter(|_| is_exclusive || has_members));
         let may_be_covered = is_exclusive && !self.ranges.is_empty();
         let ranges = may_be_covered.then(|| {
             let key = key.clone();
@@ -296,7 +337,7 @@ impl Locks {
 
     /// Iterates over the locks that `owner` holds on the key `name`. There is at most one, unless the state is corrupt.
     pub(crate) fn held_by(&self, name: &Bytes, owner: &TransactionId) -> impl Iterator<Item = &KeyLock> + use<'_> {
-        let first = self.by_key.get(name).filter(|lock| lock.owner == *owner);
+        let first = self.by_key.get(name).filter(|lock| lock.owner == *owner && lock.group().is_none());
         first.into_iter().chain(self.additional.get(name).and_then(|readers| readers.get(owner)))
     }
 
@@ -346,7 +387,7 @@ impl Locks {
 
     pub(crate) fn get(&self, id: LockId) -> Option<&KeyLock> {
         let (name, owner) = self.by_id.get(&id)?;
-        self.held_by(name, owner).find(|lock| lock.revision == id.revision)
+        self.by_key.get(name).into_iter().chain(self.held_by(name, owner)).find(|lock| lock.revision == id.revision)
     }
 
     /// Iterates over all locks.
@@ -386,13 +427,31 @@ impl Locks {
         range_end: Option<Bytes>,
     ) {
         let conflict = self.conflicting(key, intent != Intent::Keep).find(|lock| lock.owner != owner);
-        assert!(conflict.is_none(), "a key has one write lock, or only read locks");
+        let is_free = if matches!(intent, Intent::Add(_)) { self.group(key).is_some() } else { conflict.is_none() };
+        assert!(is_free, "a key has one write lock, one counter group, or only read locks");
         let is_additional = self.by_key.contains_key(key.as_bytes());
         let lock = KeyLock { key: key.clone(), owner, revision, intent, is_additional, range_end };
         let (record_key, record) = lock.record();
         records.set(&record_key, Some(&record));
         self.restore(&record_key, record).expect("the record was just encoded, and its owner had no lock on the key");
         debug_assert_eq!(self.get(lock.id()), Some(&lock), "a lock comes back from its record as it went");
+    }
+
+    /// Modifies the counter group on `key`, if there is one, and rewrites its record.
+    pub(super) fn update_group(&mut self, records: &mut Memtable, key: &Key, update: impl FnOnce(&mut CounterGroup)) {
+        let Some(lock) = self.by_key.get_mut(key.as_bytes()) else { return };
+        let Intent::Group(group) = &mut lock.intent else { return };
+        update(group);
+        let (record_key, record) = lock.record();
+        records.set(&record_key, Some(&record));
+    }
+
+    /// Releases the counter group on `key` if it has no members left, and returns it.
+    pub(super) fn unlock_empty_group(&mut self, records: &mut Memtable, key: &Key) -> Option<CounterGroup> {
+        let lock = self.by_key.get(key.as_bytes()).filter(|_| !self.additional.contains_key(key.as_bytes()))?;
+        let group = lock.group()?.clone();
+        self.unlock(records, lock.id());
+        Some(group)
     }
 
     /// Releases a lock and deletes its record. Returns the lock, or `None` if it was not held.

@@ -9,23 +9,27 @@
 //! a position away in a split, the shard has no information about it, and responding "unknown transaction" would abort
 //! a lock that the split child has committed.
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
-use super::locks::{COMMIT_LIST_LOCKS_MAX, Intent, KeyLock, LOCK_BYTES, Locks};
+use super::{
+    groups::CounterGroup,
+    locks::{COMMIT_LIST_LOCKS_MAX, Intent, KeyLock, LOCK_BYTES, Locks},
+};
 use crate::{
     model::{
         command::{
-            CommandOutcome, Lifetime, counter,
-            transaction::Access,
+            CommandOutcome, Lifetime, Transaction, counter,
+            transaction::{Access, Addition},
             two_phase::{
-                AbortReason, Change, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step,
-                StepAnswer, StepOutcome, TransactionId,
+                AbortReason, Change, Decide, Decision, GrantedLock, LockId, OnConflict, Prepare, Resolution, Resolve,
+                Step, StepAnswer, StepOutcome, TransactionId,
             },
         },
+        level::Level,
         types::{Key, Position, Revision},
     },
     state::{
-        entries::writer::Writer,
+        entries::writer::{Writer, find_granted},
         sessions::{LastApplied, Sessions},
     },
     storage::disk::StoreError,
@@ -89,13 +93,17 @@ impl Participant<'_> {
     /// Applies a `Prepare` step, which locks either all of its keys or none. A key that the same transaction already
     /// locked keeps its existing lock.
     fn prepare(&mut self, prepare: &Prepare) -> Result<StepAnswer, StoreError> {
-        let Prepare { owner, part, read_bytes_max, .. } = prepare;
+        let Prepare { owner, part, read_bytes_max, on_conflict } = prepare;
         let keys: BTreeSet<&Key> = part.keys().collect();
 
         // A `Prepare` that waits does so at the leader, before it is proposed. Here it can only fail.
         let level = self.writer.header.level;
-        let is_taken = part.accesses().any(|(key, access)| {
-            self.locks.conflicting(key, access.is_exclusive(level)).any(|lock| lock.owner != *owner)
+        let shares_counters = *on_conflict == OnConflict::Wait && level >= Level::COUNTER_GROUPS;
+        let addition_to = |key: &Key| shares_counters.then(|| part.addition(key)).flatten();
+        let is_taken = part.accesses().any(|(key, access)| match self.locks.group(key) {
+            Some(_) if self.locks.held_by(key.as_bytes(), owner).next().is_some() => false,
+            Some(group) => group.is_closed || !addition_to(key).is_some_and(|addition| group.admits(addition)),
+            None => self.locks.conflicting(key, access.is_exclusive(level)).any(|lock| lock.owner != *owner),
         });
         if is_taken
             || !self.locks.may_lock_ranges(&part.ranges, owner)
@@ -134,7 +142,11 @@ impl Participant<'_> {
 
             // A locked key can't be created or expire, so whether the counter is new is already final.
             let lifetime = increment.map_or(Lifetime::Kept, |(_, increment)| increment.lifetime(old.is_some()));
+            let group = addition_to(key).map(|addition| {
+                CounterGroup::new(addition, old.as_ref().and_then(|old| counter::parse(old.entry.value.as_bytes())))
+            });
             let intent = match put {
+                _ if let Some(group) = group => Intent::Group(Box::new(group)),
                 Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                 Some(None) if old.is_some() => Intent::Delete,
                 _ => sum.map_or(Intent::Keep, |sum| Intent::Put(sum, lifetime)),
@@ -155,6 +167,9 @@ impl Participant<'_> {
             let held = self.locks.held_by(key.as_bytes(), owner).next().map(|lock| lock.revision);
             point!(PreparedTwice if held.is_some());
             let revision = held.unwrap_or_else(|| {
+                if let Intent::Group(group) = intent {
+                    return self.join_group(&key, *owner, group);
+                }
                 point!(ReadLockShared if self.locks.of(&key).is_some());
                 let revision = self.writer.header.next_revision();
                 let range_end = part.ranges.iter().filter(|range| range.from == key).map(|range| &range.to).max();
@@ -168,6 +183,38 @@ impl Participant<'_> {
         let granted: Vec<_> = granted.collect();
         assert!(granted.is_sorted_by(|a, b| a.key < b.key), "a `Decide` finds granted keys by binary search");
         Ok(StepAnswer::Granted(granted))
+    }
+
+    /// Makes `owner` a member of the counter group on `key`, and returns the member's revision. `alone` is the group that
+    /// the transaction begins if there is none.
+    fn join_group(&mut self, key: &Key, owner: TransactionId, alone: Box<CounterGroup>) -> Revision {
+        let (header, records) = (&mut *self.writer.header, &mut self.writer.memtables.active);
+        let by = alone.terms.by;
+        point!(CounterGroupJoined if self.locks.group(key).is_some());
+        if self.locks.group(key).is_none() {
+            self.locks.lock(records, key, owner, header.next_revision(), Intent::Group(alone), None);
+        }
+        self.locks.update_group(records, key, |group| group.reserve(by));
+        let revision = header.next_revision();
+        self.locks.lock(records, key, owner, revision, Intent::Add(by), None);
+        revision
+    }
+
+    /// Finds the transaction's increments in this shard that a counter group admits. Gives each a revision, and returns
+    /// it as if a `Prepare` had granted it.
+    fn grouped_increments(
+        &mut self,
+        transaction: &Transaction,
+        granted: &[GrantedLock],
+    ) -> Vec<(GrantedLock, Addition)> {
+        let grouped = transaction.increments.iter().map(|increment| &increment.key).filter_map(|key| {
+            let group = self.locks.group(key).filter(|_| self.writer.header.owns(key))?;
+            let addition =
+                transaction.addition(key).filter(|it| group.admits(*it) && find_granted(granted, key).is_none())?;
+            let revision = self.writer.header.next_revision();
+            Some((GrantedLock { key: key.clone(), revision, is_written: true, entry: None }, addition))
+        });
+        grouped.collect()
     }
 
     /// Applies the `Decide` step of two-phase commit, which commits or aborts the transaction unless it is already
@@ -185,9 +232,16 @@ impl Participant<'_> {
             Some(outcome) => return Ok(decision_of(outcome)),
         };
 
+        let grouped = self.grouped_increments(transaction, granted);
+        let mut held = Cow::from(granted);
+        if !grouped.is_empty() {
+            held.to_mut().extend(grouped.iter().map(|(lock, _)| lock.clone()));
+            held.to_mut().sort_by(|one, other| one.key.cmp(&other.key));
+        }
+
         // Keys without a granted lock belong to the primary shard. They were never locked for this transaction, so it
         // can only commit if no other transaction holds a conflicting lock on them.
-        let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
+        let is_own = |key: &Key| find_granted(&held, key).is_none();
         // A split may have moved one of the primary shard's keys to another shard since the transaction started.
         let level = self.writer.header.level;
         let is_free = |(key, access): (&Key, Access)| {
@@ -198,7 +252,7 @@ impl Participant<'_> {
             point!(DecideMetALock);
             AbortReason::Aborted.into()
         } else {
-            self.writer.run_transaction(transaction, granted, *bytes)?
+            self.writer.run_transaction(transaction, &held, *bytes)?
         };
 
         // This is the commit point. The outcome, the primary's own writes and the commit list entries are all applied
@@ -210,6 +264,14 @@ impl Participant<'_> {
             // `Forget` step.
             for lock in granted.iter().filter(|granted| granted.is_written) {
                 self.locks.add_to_commit_list(&mut self.writer.memtables.active, transaction.position(), lock.id());
+            }
+
+            for (lock, Addition { by, .. }) in grouped {
+                point!(DecideJoinedAGroup);
+                self.locks.update_group(&mut self.writer.memtables.active, &lock.key, |group| {
+                    group.reserve(by);
+                    group.commit(by, lock.revision);
+                });
             }
 
             // Only the primary's own keys change here. The other keys change in their own shards, when a `Finish` step
@@ -249,14 +311,36 @@ impl Participant<'_> {
     /// Releases a lock, and applies its pending write if the transaction committed.
     fn finish(&mut self, id: LockId, resolution: Resolution) -> Result<Option<Change>, StoreError> {
         // The lock no longer exists if another node finished it first.
-        let lock =
-            self.locks.unlock(&mut self.writer.memtables.active, id).filter(|_| resolution == Resolution::Commit);
-        let Some(KeyLock { key, revision, intent, .. }) = lock else { return Ok(None) };
+        let Some(KeyLock { key, revision, intent, .. }) = self.locks.get(id).cloned() else { return Ok(None) };
+        let records = &mut self.writer.memtables.active;
+        // Lock recovery also names a group's own lock. Only its members decide when it ends.
+        if !matches!(intent, Intent::Group(_)) {
+            self.locks.unlock(records, id);
+        }
         match intent {
+            Intent::Add(by) => {
+                self.locks.update_group(records, &key, |group| {
+                    group.is_closed = true;
+                    if resolution == Resolution::Commit { group.commit(by, revision) } else { group.cancel(by) }
+                });
+                self.end_group(key)
+            }
+            Intent::Group(_) => self.end_group(key),
+            _ if resolution == Resolution::Abort => Ok(None),
             Intent::Keep => Ok(None),
             Intent::Delete => self.writer.write_locked(key, revision, None),
             Intent::Put(value, lifetime) => self.writer.write_locked(key, revision, Some((value, lifetime))),
         }
+    }
+
+    /// Ends the counter group on `key` if its last member has finished, and writes the sum if any of them committed.
+    fn end_group(&mut self, key: Key) -> Result<Option<Change>, StoreError> {
+        let Some(group) = self.locks.unlock_empty_group(&mut self.writer.memtables.active, &key) else {
+            return Ok(None);
+        };
+        let Some(put) = group.put() else { return Ok(None) };
+        let revision = if group.commits == 1 { group.revision } else { self.writer.header.revision.next() };
+        self.writer.write_locked(key, revision, Some(put))
     }
 }
 

@@ -6,7 +6,7 @@ use kv_core::{
     command::RangeRequirement,
     command::{
         Lifetime, Mutation, Transaction,
-        transaction::Access,
+        transaction::{Access, Addition},
         two_phase::{
             AbortReason, AwaitTurn, Decide, Decision, GrantedLock, LockId, OnConflict, Prepare, Resolution, Resolve,
             Step, StepAnswer, StepFailure, TransactionId,
@@ -52,7 +52,10 @@ pub(super) fn step(random: &mut Rng) -> Step {
     match random.u32(..6) {
         5 => Step::AwaitTurn(AwaitTurn {
             owner,
-            keys: some(random, |random| (key(random), if random.bool() { Access::Read } else { Access::Write })),
+            keys: some(random, |random| {
+                let addition = Addition { by: random.i64(..), bounds: Default::default(), ttl: None };
+                (key(random), [Access::Read, Access::Write, Access::Add(addition)][random.usize(..3)])
+            }),
         }),
         0 => Step::Prepare(Prepare {
             owner,
@@ -75,7 +78,7 @@ pub(super) fn step(random: &mut Rng) -> Step {
 pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
     let decision = match random.u32(..10) {
         9 => return Ok(StepAnswer::RangeChanged(random.usize(..16), some(random, granted))),
-        8 => return Ok(StepAnswer::Queued),
+        8 => return Ok(if random.bool() { StepAnswer::Queued } else { StepAnswer::Admitted }),
         7 => return Ok(StepAnswer::Contended(key(random))),
         0 => return Ok(StepAnswer::Granted(some(random, granted))),
         1 => return Ok(StepAnswer::NotGranted(not_done(random))),

@@ -95,6 +95,7 @@ const SHRINK_CANDIDATES: &[(&str, &[u64])] = &[
     ("data.watches", &[0, 1]),
     ("data.spread_percent", &[0]),
     ("data.shared_percent", &[0]),
+    ("data.rush_percent", &[0]),
     ("snapshots.readers", &[0, 1]),
     ("snapshots.fault_ppm", &[0]),
     ("backups.operators", &[0, 1]),

@@ -162,8 +162,9 @@ impl Transaction {
     /// number or the sum overflows, the whole transaction fails with `Invalid`. To obtain the previous value, also
     /// [`get`](Self::get) the key.
     ///
-    /// The first counter that a transaction increments is not locked, so any number of transactions can increment it
-    /// concurrently. The exception is a transaction that also publishes or acknowledges topic messages.
+    /// From cluster feature level 7, any number of transactions can increment a counter concurrently, if they don't read
+    /// it and use the same sign, bounds and time to live. Other increments take turns with them, in batches. Concurrent
+    /// increments may be stored as one change, with one watch event.
     pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
         self.increment_within(key, by, ..)
     }
@@ -174,7 +175,7 @@ impl Transaction {
     ///
     /// The ends of the range work like [`at_least`](crate::Increment::at_least) and
     /// [`at_most`](crate::Increment::at_most), so only the end that the counter moves towards is checked. An empty
-    /// range fails with `Invalid`. If the transaction has several counters, add the busiest one first.
+    /// range fails with `Invalid`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -459,7 +460,8 @@ fn increment(key: &[u8], by: i64, range: impl RangeBounds<i64>, ttl: Option<Dura
 #[non_exhaustive]
 pub struct Committed {
     /// The revision of each put and delete in the order they were added, followed by the revisions of the increments.
-    /// Deleting an absent key yields revision 0.
+    /// Deleting an absent key yields revision 0. A counter that was incremented concurrently may be stored at a later
+    /// revision than all of those increments.
     pub revisions: Vec<Revision>,
     /// The result of each get, in the order in which the gets were added.
     ///

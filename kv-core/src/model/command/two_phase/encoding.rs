@@ -13,7 +13,7 @@ use crate::model::{
     refusal::Refusal,
     topic::TopicResult,
     transaction::{
-        Access, TRANSACTION_BYTES_MAX, decode_list,
+        Access, Addition, TRANSACTION_BYTES_MAX, decode_list,
         fields::{decode_key, decode_stamp, decode_value, encode_stamp},
     },
     types::{Entry, NodeId, Position, Revision, Sequence, SessionId, UserId},
@@ -40,7 +40,7 @@ impl Step {
                 owner.encode(out);
                 put_list(out, keys, |out, (key, access)| {
                     put_bytes(out, key.as_bytes());
-                    put_u8(out, u8::from(*access == Access::Write));
+                    put_access(out, *access);
                 });
             }
 
@@ -112,9 +112,7 @@ impl Step {
             5 => Self::Forget(decode_list(reader, |reader| Ok((Position(reader.u64()?), lock(reader)?)))?),
             8 => Self::AwaitTurn(AwaitTurn {
                 owner: TransactionId::decode(reader)?,
-                keys: decode_list(reader, |reader| {
-                    Ok((decode_key(reader)?, if reader.bool()? { Access::Write } else { Access::Read }))
-                })?,
+                keys: decode_list(reader, |reader| Ok((decode_key(reader)?, access(reader)?)))?,
             }),
             _ => return Err(CodecError("a known step")),
         })
@@ -167,6 +165,7 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
             put_list(out, listed, put_lock);
         }
         Ok(StepAnswer::Done) => put_u8(out, 4),
+        Ok(StepAnswer::Admitted) => put_u8(out, 8),
         Ok(StepAnswer::Contended(key)) => {
             put_u8(out, 5);
             put_bytes(out, key.as_bytes());
@@ -201,6 +200,7 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
         2 => Ok(StepAnswer::NotGranted(abort_reason(&mut reader)?)),
         3 => Ok(StepAnswer::Decided(decision(&mut reader)?, decode_list(&mut reader, lock)?)),
         4 => Ok(StepAnswer::Done),
+        8 => Ok(StepAnswer::Admitted),
         5 => {
             let key = decode_key(&mut reader)?;
             let _hold_micros = reader.varint()?;
@@ -217,6 +217,26 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
 fn decode_bounded_size(reader: &mut Reader) -> Decoded<usize> {
     let size = usize::try_from(reader.varint()?).ok().filter(|size| *size <= TRANSACTION_BYTES_MAX);
     size.ok_or(CodecError("a size within that of a transaction"))
+}
+
+fn put_access(out: &mut Vec<u8>, access: Access) {
+    match access {
+        Access::Read => put_u8(out, 0),
+        Access::Write => put_u8(out, 1),
+        Access::Add(addition) => {
+            put_u8(out, 2);
+            addition.encode(out);
+        }
+    }
+}
+
+fn access(reader: &mut Reader) -> Decoded<Access> {
+    match reader.u8()? {
+        0 => Ok(Access::Read),
+        1 => Ok(Access::Write),
+        2 => Addition::decode(reader).map(Access::Add),
+        _ => Err(CodecError("a known access")),
+    }
 }
 
 fn put_lock(out: &mut Vec<u8>, lock: &LockId) {

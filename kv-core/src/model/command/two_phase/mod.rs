@@ -17,7 +17,8 @@
 //! the keys that it only reads. A put, delete or increment conflicts with every lock, even if it would change nothing.
 //!
 //! A `Prepare` may [wait](OnConflict::Wait) at its shard's leader before it is proposed, and [`AwaitTurn`] does the same
-//! for the keys in the primary shard. To the shards' states, such a wait is just a delayed message.
+//! for the keys in the primary shard. To the shards' states, such a wait is just a delayed message. A `Prepare` that may
+//! wait also shares the locks on its counters with other increments, in *counter groups*.
 //!
 //! From level 7, a read or write lock can carry a *range lock*, which extends from its key up to a bound. A range lock
 //! conflicts with other transactions' writes, so the range is frozen. Comparing it with a
@@ -127,7 +128,8 @@ pub struct Prepare {
     pub part: Transaction,
     /// Maximum total size of the values that the transaction may read in this shard, in bytes.
     pub read_bytes_max: usize,
-    /// What the leader does if a key is locked, or if other requests are waiting for it. The state machine ignores this.
+    /// What the leader does if a key is locked, or if other requests are waiting for it. Only a step that may wait
+    /// begins or joins counter groups, so an uncontended increment takes a plain write lock.
     pub on_conflict: OnConflict,
 }
 
@@ -256,6 +258,9 @@ pub enum StepAnswer {
     /// A waiting step is still in the lock queue, and keeps its place if it is resent immediately. Only a leader creates
     /// this response.
     Queued,
+    /// A waiting `Prepare` has left the lock queue, so its transaction may go on to wait in the next shard. Only a leader
+    /// creates this response, and the final response follows it.
+    Admitted,
     /// The transaction's final decision, in response to a commit (`Decide`) or abort (`Resolve`) step. Also lists which
     /// of the request's locks are committed.
     Decided(Decision, Vec<LockId>),
@@ -384,7 +389,7 @@ impl StepAnswer {
             }
             Self::Decided(_, listed) => 18 * listed.len(),
             Self::Contended(key) => 16 + key.as_bytes().len(),
-            Self::NotGranted(_) | Self::Queued | Self::Done => 0,
+            Self::NotGranted(_) | Self::Queued | Self::Admitted | Self::Done => 0,
         }
     }
 }
@@ -470,13 +475,13 @@ impl Step {
     }
 
     /// Returns whether this two-phase commit step may set a TTL on a key, and so needs the shard's clock. This is true
-    /// for every `Finish` that commits a lock, because the sending node doesn't know whether the lock's write has a
-    /// TTL.
+    /// for every `Finish`, because the sending node doesn't know whether the lock's write has a TTL. Even an abort writes
+    /// if it ends a counter group.
     #[must_use]
     pub fn needs_time(&self) -> bool {
         match self {
             Self::Decide(decide) => decide.transaction.needs_time(),
-            Self::Finish(locks) => locks.iter().any(|(_, resolution)| *resolution == Resolution::Commit),
+            Self::Finish(_) => true,
             Self::Prepare(_) | Self::AwaitTurn(_) | Self::Resolve(_) | Self::Forget(_) => false,
         }
     }
@@ -487,7 +492,7 @@ impl Step {
         let keys = self.transaction().map_or(0, Transaction::estimated_encoded_bytes);
         let locks = match self {
             Self::Prepare(_) => 0,
-            Self::AwaitTurn(turn) => turn.keys.iter().map(|(key, _)| 16 + key.as_bytes().len()).sum(),
+            Self::AwaitTurn(turn) => turn.keys.iter().map(|(key, _)| 48 + key.as_bytes().len()).sum(),
             Self::Decide(decide) => decide.granted.iter().map(|granted| 32 + granted.bytes()).sum(),
             Self::Resolve(resolve) => 18 * resolve.locks.len(),
             Self::Finish(locks) => 19 * locks.len(),

@@ -4,6 +4,9 @@
 //! `Prepare` that doesn't wait is refused if a waiter conflicts with it. So nobody starves. Single-shard writes and
 //! [turns](AwaitTurn) take no locks, and therefore conflict only with `Prepare`s, not with each other.
 //!
+//! Increments with the same terms don't conflict, because they share a counter group. When one of them is first in line,
+//! all others that are waiting join it. Otherwise a mix of increments and other writes would form groups of one.
+//!
 //! The queue looks ahead: it treats the `Prepare` and `Finish` steps that are not applied yet as if they were. A waiter
 //! therefore follows the `Finish` that releases its key in the same log entry, and doesn't wait for that entry's sync.
 //!
@@ -25,7 +28,7 @@ use crate::{
     model::{
         command::{
             Command, RangeRequirement, estimated_encoded_bytes,
-            two_phase::{AbortReason, AwaitTurn, LockId, Prepare, Step, StepAnswer, TransactionId},
+            two_phase::{AbortReason, AwaitTurn, LockId, OnConflict, Prepare, Step, StepAnswer, TransactionId},
         },
         ring,
         shard_map::Arc,
@@ -101,6 +104,20 @@ impl Waiter {
     fn owner(&self) -> Option<&TransactionId> {
         owner_of(&self.command)
     }
+
+    /// Lets the coordinator of an increment continue without waiting for the step's sync. A group lasts as long as its
+    /// slowest member, so each further counter would otherwise add a sync to every group. A step with requirements is
+    /// too likely to fail.
+    fn report_admission(&self, cx: &mut Context<'_>) {
+        let has_counter = self.keys.keys.iter().any(|(_, access)| matches!(access, Access::Add(_)));
+        if has_counter && self.prepare().is_some_and(|it| it.part.requirements.is_empty() && it.part.ranges.is_empty())
+        {
+            // Only the node's own requests may get two replies.
+            for waiting in self.requests.iter().filter(|waiting| waiting.request.is_of_node()) {
+                cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(StepAnswer::Admitted))));
+            }
+        }
+    }
 }
 
 /// The keys and ranges that one command uses. Ranges are only read.
@@ -122,7 +139,7 @@ struct Claims {
 impl Claims {
     fn add(&mut self, wanted: &Wanted) {
         for (key, access) in &wanted.keys {
-            self.keys.entry(key.clone()).and_modify(|held| *held = (*held).max(*access)).or_insert(*access);
+            self.keys.entry(key.clone()).and_modify(|held| *held = held.and(*access)).or_insert(*access);
         }
         for range in &wanted.ranges {
             let end = self.ranges.entry(range.from.clone()).or_default();
@@ -132,13 +149,19 @@ impl Claims {
 
     /// Returns a key of `wanted`, or the lower bound of one of its ranges, that conflicts with a claim.
     fn conflict<'a>(&self, wanted: &'a Wanted) -> Option<&'a Key> {
+        self.conflict_outside(&Self::default(), wanted)
+    }
+
+    /// Like [`Self::conflict`], but ignores the counters whose increments can join those in `groups`.
+    fn conflict_outside<'a>(&self, groups: &Self, wanted: &'a Wanted) -> Option<&'a Key> {
         let conflicts = |(key, access): &&(Key, Access)| {
-            self.keys.get(key).is_some_and(|held| (*held).max(*access) == Access::Write)
-                || (*access == Access::Write && self.has_range_around(key))
+            !matches!(groups.combined(key, *access), Some(Access::Add(_)))
+                && (self.combined(key, *access) == Some(Access::Write)
+                    || (*access != Access::Read && self.has_range_around(key)))
         };
         let has_write = |range: &&RangeRequirement| {
             let mut within = self.keys.range(&range.from..).take_while(|(key, _)| range.contains(key));
-            within.any(|(_, access)| *access == Access::Write)
+            within.any(|(_, access)| *access != Access::Read)
         };
         let on_key = wanted.keys.iter().find(conflicts).map(|(key, _)| key);
         on_key.or_else(|| wanted.ranges.iter().find(has_write).map(|range| &range.from))
@@ -150,6 +173,10 @@ impl Claims {
         let below = self.ranges.range::<Key, _>(..=key).rev();
         below.take_while(|(from, _)| has_same_tag(from)).any(|(_, end)| key.as_bytes() < end)
     }
+
+    fn combined(&self, key: &Key, access: Access) -> Option<Access> {
+        self.keys.get(key).map(|held| held.and(access))
+    }
 }
 
 /// The locks that a shard will have once all queued and proposed commands are applied, if all `Prepare`s succeed.
@@ -157,6 +184,8 @@ struct ExpectedLocks<'a> {
     state: &'a ShardState,
     overdue: &'a OverdueKeys,
     released: BTreeSet<LockId>,
+    /// The counters whose groups are losing members, each with a member that remains.
+    closing: BTreeMap<&'a Key, Option<&'a KeyLock>>,
     requested: Claims,
     requested_by: BTreeSet<TransactionId>,
 }
@@ -167,6 +196,7 @@ impl<'a> ExpectedLocks<'a> {
             state,
             overdue,
             released: BTreeSet::new(),
+            closing: BTreeMap::new(),
             requested: Claims::default(),
             requested_by: BTreeSet::new(),
         };
@@ -176,11 +206,33 @@ impl<'a> ExpectedLocks<'a> {
                     expected.requested.add(&keys_to_lock(prepare));
                     expected.requested_by.insert(prepare.owner);
                 }
-                Step::Finish(locks) => expected.released.extend(locks.iter().map(|(lock, _)| lock)),
+                Step::Finish(locks) => locks.iter().for_each(|(lock, _)| expected.release(*lock)),
                 _ => {}
             }
         }
+        for (key, member) in &mut expected.closing {
+            *member = state.conflicting_locks(key, Access::Write).find(|lock| !expected.released.contains(&lock.id()));
+            expected.released.extend(state.lock_of(key).filter(|_| member.is_none()).map(KeyLock::id));
+        }
         expected
+    }
+
+    fn release(&mut self, lock: LockId) {
+        self.released.insert(lock);
+        let Some(key) = self.state.counter_of(lock) else { return };
+        // The increments that come before the first `Finish` are members of the group that it closes.
+        if self.closing.insert(key, None).is_none() {
+            self.requested.keys.entry(key.clone()).and_modify(|access| *access = Access::Write);
+        }
+    }
+
+    /// Returns whether the waiter's `access` can join the counter group on `key`. A turn can even join a closed group.
+    fn may_join(&self, waiter: &Waiter, key: &Key, access: Access) -> bool {
+        let Access::Add(addition) = access else { return false };
+        self.state.counter_group(key).is_some_and(|group| {
+            let is_open = !group.is_closed && !self.closing.contains_key(key);
+            group.admits(addition) && (is_open || waiter.prepare().is_none())
+        })
     }
 
     /// Returns the oldest among the first conflicting locks of each of the waiter's keys.
@@ -189,7 +241,11 @@ impl<'a> ExpectedLocks<'a> {
             // A topic command names only its partition's head key, but may touch any key in the partition.
             let partition = Partition::of_head(key.as_bytes().clone()).filter(|_| *access == Access::Write);
             let in_partition = partition.filter(|_| waiter.prepare().is_none()).and_then(|it| self.state.lock_in(&it));
-            let on_key = || self.state.conflicting_locks(key, *access).find(|lock| !self.released.contains(&lock.id()));
+            let on_key = || match self.closing.get(key) {
+                _ if self.may_join(waiter, key, *access) => None,
+                Some(member) => *member,
+                None => self.state.conflicting_locks(key, *access).find(|lock| !self.released.contains(&lock.id())),
+            };
             // After a split, the parent keeps the child's locks for a while, but never releases them.
             in_partition.or_else(on_key).filter(|lock| self.state.owns(&lock.key))
         };
@@ -356,6 +412,7 @@ impl LockQueue {
         passing.into_iter().for_each(|ticket| self.propose(ticket, proposals));
 
         let (mut by_prepares, mut by_all) = (Claims::default(), Claims::default());
+        let mut admitted = Claims::default();
         for ticket in self.waiters.keys().copied().collect::<Vec<_>>() {
             let waiter = self.waiters.get_mut(&ticket).expect("only earlier waiters were removed");
             let lock = if waiter.has_turn { None } else { expected.blocking_lock(waiter) };
@@ -368,7 +425,8 @@ impl LockQueue {
             }
 
             let ahead = if waiter.prepare().is_some() { &by_all } else { &by_prepares };
-            let is_blocked = lock.is_some() || expected.is_delayed(waiter) || ahead.conflict(&waiter.keys).is_some();
+            let is_behind = ahead.conflict_outside(&admitted, &waiter.keys).is_some();
+            let is_blocked = lock.is_some() || expected.is_delayed(waiter) || is_behind;
             point!(StepWaitedInLine if is_blocked && waiter.owner().is_some());
             if is_blocked || waiter.requests.is_empty() {
                 by_all.add(&waiter.keys);
@@ -377,6 +435,8 @@ impl LockQueue {
                 }
             } else if waiter.prepare().is_some() {
                 expected.requested.add(&waiter.keys);
+                admitted.add(&waiter.keys);
+                waiter.report_admission(cx);
                 self.propose(ticket, proposals);
             } else if waiter.owner().is_some() {
                 answer(waiter.requests.drain(..), &StepAnswer::Done, cx);
@@ -494,6 +554,9 @@ fn keys_of(command: &Command) -> Wanted {
 /// counts as a read of the partition's head key.
 fn keys_to_lock(prepare: &Prepare) -> Wanted {
     let heads = prepare.part.keys().filter_map(partition_head).map(|head| (head, Access::Read));
-    let keys = prepare.part.accesses().map(|(key, access)| (key.clone(), access)).chain(heads).collect();
-    Wanted { keys, ranges: prepare.part.ranges.clone() }
+    let exclusive = |access| if access == Access::Read { access } else { Access::Write };
+    let is_shared = prepare.on_conflict == OnConflict::Wait;
+    let keys =
+        prepare.part.shared_accesses().map(|(key, it)| (key.clone(), if is_shared { it } else { exclusive(it) }));
+    Wanted { keys: keys.chain(heads).collect(), ranges: prepare.part.ranges.clone() }
 }

@@ -4,6 +4,9 @@
 //! A backup *contains* a write if it has the key at that version or a later one. An absent key can match several
 //! versions. The checker therefore starts with the earliest matching version, and only advances to later ones when a
 //! transaction requires it.
+//!
+//! The members of a counter group commute, so a backup may have any of their concurrent commits, and its sum may match
+//! no version. Such counters are left to [`super::snapshot`], which computes the exact sum.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +55,7 @@ impl BackupChecker {
         versions: &Versions,
         began: Moment,
         entries: Vec<(Key, Entry)>,
+        partial_sums: &[Key],
     ) -> Result<(), (&'static str, String)> {
         let mut backup = BTreeMap::new();
         for (key, entry) in entries {
@@ -72,19 +76,21 @@ impl BackupChecker {
 
         let mut counts = BTreeMap::new();
         let all_keys = KeyRange::default();
-        for (key, all) in versions.within(&all_keys) {
+        for (key, all) in versions.within(&all_keys).filter(|(key, _)| !partial_sums.contains(key)) {
             counts.insert(key, fit(key, count_before(all, began)).map_err(|what| (COMPLETE, what))?);
         }
 
         // A backup that contains one write of a transaction must contain all of them. Advancing one key can pull in
         // part of another transaction, so repeat until no transaction is partial.
         let count_with = |(key, revision): &(Key, Revision)| {
-            versions.of(key).partition_point(|version| version.change.revision <= *revision)
+            versions.of(key).partition_point(|version| version.change.revision < *revision) + 1
         };
         loop {
             let has = |write: &(Key, Revision)| counts[&write.0] >= count_with(write);
-            let mut begun = self.transactions.iter().filter(|writes| writes.iter().any(has));
-            let Some((writes, missing)) = begun.find_map(|all| Some((all, all.iter().find(|write| !has(write))?)))
+            let is_known = |write: &&(Key, Revision)| !partial_sums.contains(&write.0);
+            let mut begun = self.transactions.iter().filter(|writes| writes.iter().filter(is_known).any(has));
+            let Some((writes, missing)) =
+                begun.find_map(|all| Some((all, all.iter().filter(is_known).find(|write| !has(write))?)))
             else {
                 return Ok(());
             };
@@ -117,7 +123,7 @@ mod tests {
         let checker =
             BackupChecker { transactions: vec![together.iter().map(put).map(|put| (put.key, put.revision)).collect()] };
         let entries = backup.iter().map(put).map(|put| (put.key, Entry { revision: put.revision, value: put.value }));
-        checker.check(&two_keys(), at(began), entries.collect()).err().map(|(property, _)| property)
+        checker.check(&two_keys(), at(began), entries.collect(), &[]).err().map(|(property, _)| property)
     }
 
     #[test]

@@ -7,6 +7,9 @@
 //! request, never from the locks. Reads and scans are checked against this history.
 //!
 //! A range requirement is checked against the keys and revisions that its client saw, never through its digest.
+//!
+//! Each member of a counter group adds a version when it commits. The group must end with a single write of the last of
+//! those values. That write has the member's revision if only one committed, and otherwise a higher one than all.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +41,8 @@ pub struct CrossShardChecker {
     scans: BTreeMap<String, Vec<(Key, Revision)>>,
     /// The writes of committed transactions whose locks were not released yet.
     unfinished: BTreeMap<LockId, Event>,
+    /// For each counter, the committed members that have left its group, but whose sum was not written yet.
+    unwritten: BTreeMap<Key, Vec<Event>>,
     versions: Versions,
 }
 
@@ -108,7 +113,7 @@ impl CrossShardChecker {
     /// # Errors
     /// Fails if a committed transaction's write to the key is still pending.
     pub fn changed(&mut self, at: Moment, change: &Event) -> Result<(), String> {
-        if let Some(pending) = self.unfinished.values().find(|pending| pending.key == change.key) {
+        if let Some(pending) = self.pending().find(|pending| pending.key == change.key) {
             return Err(format!("{change:?} comes before {pending:?}, which is committed"));
         }
         self.versions.add(at, change.clone());
@@ -173,7 +178,11 @@ impl CrossShardChecker {
             let revision = lock.revision;
             let value = put.unwrap_or_default();
             let change = Event { kind, key, revision, place: revision, value };
-            versions.add(at, change.clone());
+            // The members of a counter group may commit in any order. A sum has the highest of their revisions.
+            let is_increment = mutation.is_none();
+            let highest =
+                if is_increment { revision.max(revision_of(versions.of(&lock.key).last())) } else { revision };
+            versions.add(at, Event { revision: highest, place: highest, ..change.clone() });
             self.unfinished.insert(lock.id(), change);
         }
 
@@ -181,11 +190,48 @@ impl CrossShardChecker {
         Ok((call.at, &call.transaction))
     }
 
+    fn pending(&self) -> impl Iterator<Item = &Event> {
+        self.unfinished.values().chain(self.unwritten.values().flatten())
+    }
+
+    /// Checks that a member of a counter group adds its amount if and only if its transaction committed.
+    ///
+    /// # Errors
+    /// Fails if `adds` contradicts the transaction's outcome.
+    pub fn member_finished(&mut self, lock: LockId, adds: bool) -> Result<(), String> {
+        let pending = self.unfinished.remove(&lock);
+        if pending.is_some() != adds {
+            return Err(format!("{lock:?} leaves its group with {adds}, and {pending:?} is committed"));
+        }
+        pending.into_iter().for_each(|event| self.unwritten.entry(event.key.clone()).or_default().push(event));
+        Ok(())
+    }
+
+    /// Checks the write with which a counter group ends, given the changes of its committed `members`.
+    fn group_ended(&mut self, at: Moment, members: &[Event], change: &Event) -> Result<(), String> {
+        let last = &self.versions.of(&change.key).last().expect("a member has committed").change;
+        let has_revision =
+            if let [only] = members { change.revision == only.revision } else { change.revision > last.revision };
+        let is_complete = self.pending().all(|pending| pending.key != change.key);
+        if !has_revision || !is_complete || (change.kind, &change.value) != (EventKind::Put, &last.value) {
+            return Err(format!("the group of {members:?} ends with {change:?}, and the counter is {last:?}"));
+        }
+        if members.len() > 1 {
+            self.versions.add(at, change.clone());
+        }
+        Ok(())
+    }
+
     /// Checks the release of a transaction lock, along with the change that the release made, if any.
     ///
     /// # Errors
     /// Fails if the change differs from what the transaction committed.
-    pub fn freed(&mut self, lock: LockId, change: Option<&Event>) -> Result<(), String> {
+    pub fn freed(&mut self, at: Moment, lock: LockId, change: Option<&Event>) -> Result<(), String> {
+        if let Some(change) = change
+            && let Some(members) = self.unwritten.remove(&change.key)
+        {
+            return self.group_ended(at, &members, change);
+        }
         let pending = self.unfinished.remove(&lock);
         let applied = change.map(|change| Event { place: change.revision, ..change.clone() });
         if pending == applied {
@@ -198,7 +244,7 @@ impl CrossShardChecker {
     /// Returns any committed transaction write whose lock was not released yet, or `None` if there are none.
     #[must_use]
     pub fn unfinished_change(&self) -> Option<&Event> {
-        self.unfinished.values().next()
+        self.pending().next()
     }
 
     /// Checks the result that a client received for a transaction.
@@ -308,12 +354,12 @@ mod tests {
         let put = event(EventKind::Put, "b", 2);
         let lock = decide.granted[0].id();
         assert_eq!(committed().answered(&decide.transaction, &response(outcome.clone())), Ok(()));
-        assert_eq!(committed().freed(lock, Some(&put)), Ok(()));
-        committed().freed(lock, None).expect_err("half a transaction");
+        assert_eq!(committed().freed(at(4), lock, Some(&put)), Ok(()));
+        committed().freed(at(4), lock, None).expect_err("half a transaction");
         committed().changed(at(4), &event(EventKind::Put, "b", 3)).expect_err("a write passes the lock");
         committed().committed(at(4), &decide, &outcome).expect_err("twice");
         committed().answered(&decide.transaction, &response(Transacted::Aborted)).expect_err("it has committed");
-        called().0.freed(lock, Some(&put)).expect_err("it has not committed");
+        called().0.freed(at(4), lock, Some(&put)).expect_err("it has not committed");
     }
 
     #[test]
@@ -335,7 +381,11 @@ mod tests {
         for (sum, is_correct) in [("7", true), ("4", false), ("3", false)] {
             let mut checker = called();
             checker.committed(at(3), &decide, &outcome).unwrap();
-            assert_eq!(checker.freed(decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(), is_correct, "{sum}");
+            assert_eq!(
+                checker.freed(at(4), decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(),
+                is_correct,
+                "{sum}"
+            );
         }
         called().answered(&decide.transaction, &response(Transacted::Refused(Refusal::Overflow))).expect_err("7 fits");
 
@@ -376,6 +426,39 @@ mod tests {
             let (mut checker, decide) = scanned(has_phantom);
             assert_eq!(checker.answered(&decide.transaction, &unmet).is_ok(), has_phantom);
         }
+    }
+
+    #[test]
+    fn a_counter_group_ends_with_the_sum_of_all_its_commits_at_a_new_revision() {
+        let counter = |text: &'static str, revision| Event {
+            value: Value::new(text).unwrap(),
+            ..event(EventKind::Put, "b", revision)
+        };
+        // Two members add their own revisions, 3 and 2. The first `finished` of them then leave the group.
+        let group = |finished| {
+            let (mut checker, mut decide, _) = called();
+            checker.changed(at(2), &counter("4", 1)).unwrap();
+            for (count, by) in [3, 2].into_iter().enumerate() {
+                let increment = Increment { key: Key::new("b").unwrap(), by, bounds: counter::Bounds::NONE, ttl: None };
+                decide.transaction = Transaction { increments: vec![increment], ..Transaction::default() };
+                decide.granted[0].revision = Revision(by.cast_unsigned());
+                assert!(checker.called(&decide.transaction, at(3)));
+                let outcome = Transacted::Committed { revisions: Vec::new(), reads: Some(Vec::new()), topic: None };
+                checker.committed(at(4), &decide, &outcome).unwrap();
+                if count < finished {
+                    checker.member_finished(decide.granted[0].id(), true).unwrap();
+                }
+            }
+            (checker, decide.granted[0].id())
+        };
+        let ends = |finished, change| group(finished).0.freed(at(5), LockId::default(), Some(&change));
+        assert_eq!(ends(2, counter("9", 4)), Ok(()));
+        ends(2, counter("7", 4)).expect_err("an increment is lost");
+        ends(2, counter("9", 3)).expect_err("a snapshot may have 7 at that revision");
+        ends(1, counter("9", 3)).expect_err("a member remains");
+        group(2).0.changed(at(5), &counter("0", 4)).expect_err("a write passes the group");
+        let (mut checker, member) = group(1);
+        checker.member_finished(member, false).expect_err("it has committed");
     }
 
     #[test]

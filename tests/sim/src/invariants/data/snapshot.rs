@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 
 use kv_core::{
     command::Lifetime,
+    counter,
     range::KeyRange,
     ring,
     scan::{Found, Page, PageRequest},
     state::transactions::locks::Intent,
-    types::{Entry, Key, Value},
+    types::{Entry, Key, Ttl, Value},
 };
 
 use crate::invariants::model::EarlierState;
@@ -30,6 +31,8 @@ pub struct ExpectedContents {
     /// The keys that are locked by a transaction with an unknown outcome. The outcome is unknown if the snapshot
     /// doesn't include the shard that decides whether the transaction commits.
     pub in_doubt: Vec<Key>,
+    /// The counters whose groups have several members, of which at least one has committed.
+    pub partial_sums: Vec<Key>,
     /// The TTL that a scan page first reported for each key, in milliseconds. Later pages must report the same TTL.
     reported_ttls: BTreeMap<Key, Option<u64>>,
 }
@@ -58,7 +61,31 @@ impl ExpectedContents {
 
         let mut in_doubt = Vec::new();
         let locks = states.iter().flat_map(|state| state.locks.values());
-        for lock in locks.filter(|lock| lock.intent != Intent::Keep && range.contains(lock.key.as_bytes())) {
+        let mut partial_sums = Vec::new();
+        for lock in locks.clone().filter(|lock| lock.intent != Intent::Keep && range.contains(lock.key.as_bytes())) {
+            if let Intent::Group(group) = &lock.intent {
+                let (mut sum, mut revision, mut commits, mut members) = (group.value, group.revision, group.commits, 0);
+                for member in locks.clone().filter(|member| member.key == lock.key) {
+                    let Intent::Add(by) = member.intent else { continue };
+                    members += 1;
+                    match owner(member.owner.primary) {
+                        Some(primary) if primary.list.contains(&(member.owner.primary, member.id())) => {
+                            (sum, revision, commits) = (sum + by, revision.max(member.revision), commits + 1);
+                        }
+                        Some(_) => {}
+                        None => in_doubt.push(lock.key.clone()),
+                    }
+                }
+                if commits > 0 {
+                    let created = group.terms.ttl.map(Ttl::millis);
+                    let ttl_millis = entries.get(&lock.key).map_or(created, |(_, ttl_millis)| *ttl_millis);
+                    entries.insert(lock.key.clone(), (Entry { revision, value: counter::value_of(sum) }, ttl_millis));
+                    partial_sums.extend((group.commits + members > 1).then(|| lock.key.clone()));
+                }
+            }
+            if matches!(lock.intent, Intent::Group(_) | Intent::Add(_)) {
+                continue;
+            }
             let Some(primary) = owner(lock.owner.primary) else {
                 in_doubt.push(lock.key.clone());
                 continue;
@@ -76,7 +103,7 @@ impl ExpectedContents {
                 entries.insert(lock.key.clone(), (Entry { revision: lock.revision, value: value.clone() }, ttl_millis));
             }
         }
-        Ok(Self { entries, in_doubt, ..Self::default() })
+        Ok(Self { entries, in_doubt, partial_sums, ..Self::default() })
     }
 
     /// Returns the keys that the snapshot or backup must contain, in order.

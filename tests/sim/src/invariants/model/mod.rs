@@ -80,6 +80,9 @@ pub enum Effect {
     ExpiredInTopic(Partition, Box<TopicStep>),
     /// A transaction lock was released, along with the resulting change to its key, if any.
     LockReleased(LockId, Option<Event>),
+    /// A member left its counter group, and added its amount if the flag is set. The counter only changes once the group's
+    /// own lock is released.
+    MemberFinished(LockId, bool),
 }
 
 /// The reference model, which computes the expected state of every shard from its committed log entries.

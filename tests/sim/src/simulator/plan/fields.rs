@@ -89,7 +89,7 @@ impl Plan {
             members: older upgrades back_percent joins hosted moves stands splits own_splits users settings has_zones zone_nodes kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent
-                shared_percent partitions publish_millis forge_millis;
+                shared_percent rush_percent partitions publish_millis forge_millis;
             backups: operators pause_micros_max delay_micros_max lopsided_percent;
             snapshots: readers users pause_micros_max keep_micros_max abandoned_percent fault_ppm replaced_files_max;
             liveness: is_checked cuts_links has_contention hot_keys cycle_writers hot_writes_percent;

@@ -63,6 +63,7 @@ pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     (Point::RefusedForArc, CoveringTest::Script("refusal_wrong_arc")),
     (Point::SessionFull, CoveringTest::Script("session_has_a_bound_of_open_writes")),
     // Locks are held for milliseconds, so a random split seldom meets a shared one.
+    (Point::SplitMovedCounterGroup, CoveringTest::Test("kv-core/src/state/tests/groups.rs")),
     (Point::SplitMovedSharedLock, CoveringTest::Test("kv-core/src/state/tests/dropped.rs")),
     (Point::SplitMovedRangeLock, CoveringTest::Test("kv-core/src/state/tests/range_locks.rs")),
     (Point::TermFromEntries, CoveringTest::Test("kv-core/src/node/tests/lost_hard_state.rs")),

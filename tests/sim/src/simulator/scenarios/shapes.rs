@@ -7,6 +7,7 @@ use kv_core::{
     command::{Increment, Lifetime, Mutation, Transaction},
     counter::Bounds,
     ring,
+    topic::{Partition, Publishing, TopicAction, TopicCommand},
     types::{Key, Revision, ShardId},
 };
 
@@ -29,6 +30,8 @@ pub(super) enum KeyUse {
     Increment,
     /// A put that requires the revision that the key has when the transaction is sent.
     Swap,
+    /// A publish to the topic partition whose head is the key.
+    Publish,
 }
 
 /// The keys of the transaction that a caller repeats.
@@ -54,6 +57,13 @@ impl Shape {
             match key_use {
                 KeyUse::Read => transaction.reads.push(key),
                 KeyUse::Put | KeyUse::Swap => transaction.mutations.push(Mutation { key, put: put.clone() }),
+                KeyUse::Publish => {
+                    let partition = Partition::of_head(key.as_bytes().clone()).expect("the key is a head");
+                    let publishing = Publishing { messages: vec![world.data.value(0)], delay: None, id: None };
+                    let command = TopicCommand { partition, topic_id: 0, action: TopicAction::Publish(publishing) };
+                    world.data.topic_checker.called(&command, world.now);
+                    transaction.topic = Some(Box::new(command));
+                }
                 KeyUse::Increment => {
                     transaction.increments.push(Increment { key, by: 1, bounds: Bounds::NONE, ttl: None })
                 }

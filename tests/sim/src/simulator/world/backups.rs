@@ -25,7 +25,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     io::{Answer, Operation},
     range::KeyRange,
-    types::{Entry, Key, NodeId, RequestId, ShardId},
+    types::{NodeId, RequestId, ShardId},
 };
 use kv_judge::history::Moment;
 
@@ -336,8 +336,15 @@ impl World {
         }
         let genuine: Vec<_> = entries.iter().filter(|(key, _)| !super::data::forger::is_forged(key)).cloned().collect();
         topics::check_backup(&genuine)?;
-        self.data.backups.check(self.data.cross_shard.versions(), backup.began, entries.clone())?;
-        let contents = self.check_marks(backup, &entries.into_iter().collect())?;
+        let parts = backup.cut.complete().into_iter().flatten();
+        let indexes: Vec<_> = parts.map(|(shard, part)| (*shard, part.state.index)).collect();
+        let contents = self.observer.contents_at(&indexes, &KeyRange::default());
+        let partial_sums = contents.as_ref().map_or_default(|contents| &contents.partial_sums[..]);
+        self.data.backups.check(self.data.cross_shard.versions(), backup.began, entries.clone(), partial_sums)?;
+        let contents = contents.map_err(|what| (snapshot::NAME, what))?;
+        contents.check_all(&entries.into_iter().collect()).map_err(|what| (snapshot::NAME, what))?;
+        let cut = ObservedCut { called: backup.began.micros, answered: self.now, indexes };
+        self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
 
         self.check_undo(&shards, &contents).map_err(|what| (undo::NAME, what))?;
         self.backups.last_checked = Some((shards, contents));
@@ -357,24 +364,6 @@ impl World {
             undo::check_differences(earlier, later, &prefix, &self.backups.store.compare(&pairs, &prefix)?)?;
         }
         Ok(())
-    }
-
-    /// Checks a backup against the reference model, at the log index at which each shard was backed up. Returns the
-    /// model's contents at those indexes.
-    fn check_marks(
-        &mut self,
-        backup: &RunningBackup,
-        entries: &BTreeMap<Key, Entry>,
-    ) -> Result<ExpectedContents, (&'static str, String)> {
-        let parts = backup.cut.complete().into_iter().flatten();
-        let indexes: Vec<_> = parts.map(|(shard, part)| (*shard, part.state.index)).collect();
-        let contents = self.observer.contents_at(&indexes, &KeyRange::default());
-        let contents = contents.map_err(|what| (snapshot::NAME, what))?;
-        contents.check_all(entries).map_err(|what| (snapshot::NAME, what))?;
-
-        let cut = ObservedCut { called: backup.began.micros, answered: self.now, indexes };
-        self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
-        Ok(contents)
     }
 
     /// Checks that a backup started after fault injection has stopped eventually succeeds.

@@ -373,9 +373,19 @@ fn lock_records() {
         put_bytes(&mut out, &record);
         out
     };
+    let group = kv_core::state::transactions::groups::CounterGroup {
+        terms: kv_core::command::transaction::Addition { by: -1, bounds: Default::default(), ttl: None },
+        is_new: false,
+        is_closed: true,
+        value: 7,
+        reserved: 6,
+        commits: 2,
+        revision: Revision(3),
+    };
     let seeds = vec![
         lock(1, Intent::Put(Value::new("value").unwrap(), Lifetime::Kept), false),
         [lock(1, Intent::Keep, false), lock(2, Intent::Keep, true), lock(3, Intent::Keep, true)].concat(),
+        [lock(1, Intent::Group(Box::new(group)), false), lock(2, Intent::Add(-1), true)].concat(),
     ];
 
     let target = Target { name: "lock_records", runs: sized(50_000), bytes_max: BYTES_MAX, seeds };
@@ -396,6 +406,7 @@ fn lock_records() {
         let summary = format!("locks: {}", "x".repeat(locks.len().min(4)));
         let finish = [Command::Step(Box::new(Step::Finish(locks)))];
         let store = MemoryStore::default();
+        kv_core::disk::StateStore::reset(&store, ReplicaId(1)).unwrap();
         state.apply(&Tree::new(&store, ReplicaId(1)), LogIndex(1), Term(1), &finish, &mut Vec::new()).unwrap();
         summary
     });

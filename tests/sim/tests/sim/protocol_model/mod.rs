@@ -1,6 +1,7 @@
 //! An exhaustive model of cross-shard transactions. It shares no code with kv-core, so it checks the protocol's rules
 //! and not their implementation. Any change to the rules in kv-core must also be made in `rules.rs`. The cut protocol
 //! for snapshots and backups has its own model in `cut/`, and `queues.rs` models how transactions wait for each other.
+//! `groups.rs` models concurrent increments of one counter, and how a cut adds them up.
 //!
 //! # The protocol
 //!
@@ -51,6 +52,7 @@
 
 mod cut;
 mod faults;
+mod groups;
 mod hashing;
 mod judge;
 mod queues;

@@ -1,7 +1,7 @@
 //! The flash-sale workload, which tests bounded increments. Several sellers concurrently sell a small stock until the
 //! cluster reports that it is sold out, and then move on to the next product. No stock is ever refilled.
 //!
-//! Each sale reports the stock that it found, whether it succeeds or not. The checker requires that:
+//! A rejected sale reports the stock that it found, and so do most successful ones. The checker requires that:
 //!
 //! - the stock is never negative, and a sale is only rejected if it asks for more than is left;
 //! - the stock never grows, so no sale starts after "sold out" and succeeds;
@@ -132,17 +132,22 @@ async fn sell_out(mut task: Task, stock: &str, orders: String) -> Vec<Sale> {
     sales
 }
 
-/// Attempts one sale, in one of three ways that check the bound in different places.
+/// Attempts one sale, in one of four ways that check the bound in different places.
 async fn sell(task: &mut Task, stock: &str, order: String) -> Sale {
     let amount = task.random.i64(1..=AMOUNT_MAX);
     let client = task.client();
     let began = task.now();
-    let (order, result) = match task.random.u8(..3) {
+    let (order, result) = match task.random.u8(..4) {
         0 => (None, client.increment(stock, -amount).at_least(0).await.map(|left| Some(left + amount))),
         // A transaction's first increment chooses its primary shard. The stock is in that shard here.
         1 => {
             let result = take(&client, Transaction::new().put(&order, amount.to_string()), stock, amount).await;
             (Some(order), result)
+        }
+        // Sales that don't read the stock can share its lock.
+        2 => {
+            let sale = Transaction::new().increment(&order, amount).increment_within(stock, -amount, 0..);
+            (Some(order), client.transact(sale).await.map(|_| None))
         }
         // Here the stock is usually in another shard, which checks the bound when it locks the key.
         _ => {

@@ -2,6 +2,7 @@
 
 mod computed;
 pub(super) mod earlier;
+mod groups;
 mod steps;
 mod writes;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use kv_core::{
     command::{
-        CommandOutcome, RangeRequirement, Transacted, Transaction,
+        CommandOutcome, Increment, RangeRequirement, Transacted, Transaction,
         two_phase::{
-            AbortReason, Change, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
-            StepOutcome,
+            AbortReason, Change, Decide, Decision, GrantedLock, LockId, OnConflict, Prepare, Resolution, Resolve, Step,
+            StepAnswer, StepOutcome, TransactionId,
         },
     },
     level::Level,
@@ -20,7 +20,7 @@ use kv_core::{
     watch::{Event, EventKind},
 };
 
-use super::{Shard, earlier::Undo};
+use super::{Shard, earlier::Undo, groups::blind_increment};
 use crate::invariants::model::{
     Effect,
     sessions::{CommandPosition, SessionLookup},
@@ -107,8 +107,22 @@ impl Shard {
         }
     }
 
-    fn prepare(&mut self, Prepare { owner, part, .. }: &Prepare) -> StepAnswer {
-        if self.locks.values().any(|lock| lock.owner != *owner && self.conflicts(lock, part)) {
+    fn prepare(&mut self, Prepare { owner, part, on_conflict, .. }: &Prepare) -> StepAnswer {
+        let shares = *on_conflict == OnConflict::Wait && self.level() >= Level(7);
+        let shared = |key: &Key| blind_increment(part, key).filter(|_| shares);
+        let is_compatible = |lock: &KeyLock| match self.group(&lock.key) {
+            Some((_, group)) => {
+                self.members(&lock.key).any(|(member, _)| member == *owner)
+                    || shared(&lock.key).is_some_and(|increment| !group.is_closed && self.fits_group(increment))
+            }
+            None => lock.owner == *owner,
+        };
+        // One lock of each counter group is enough to judge it.
+        let mut locks = self
+            .locks
+            .values()
+            .filter(|lock| !matches!(lock.intent, Intent::Add(_)) || self.group(&lock.key).is_none());
+        if locks.any(|lock| self.conflicts(lock, part) && !is_compatible(lock)) {
             return StepAnswer::NotGranted(AbortReason::Aborted);
         }
         for (requirement, (key, required)) in part.requirements.iter().enumerate() {
@@ -125,8 +139,12 @@ impl Shard {
         };
 
         let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
-            let is_own = |lock: &&KeyLock| lock.key == *key && lock.owner == *owner;
-            if !self.locks.values().any(|lock| is_own(&lock)) {
+            let is_own =
+                |lock: &&KeyLock| lock.key == *key && lock.owner == *owner && !matches!(lock.intent, Intent::Group(_));
+            let is_held = self.locks.values().any(|lock| is_own(&lock));
+            if !is_held && let Some(increment) = shared(key) {
+                self.join_group(*owner, increment);
+            } else if !is_held {
                 let intent = match part.mutations.iter().find(|mutation| mutation.key == *key).map(|one| &one.put) {
                     Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                     Some(None) if self.entries.contains_key(key) => Intent::Delete,
@@ -135,19 +153,29 @@ impl Shard {
                         None => Intent::Keep,
                     },
                 };
-                self.header.revision = self.header.revision.next();
-                let is_additional = self.locks.values().any(|lock| lock.key == *key && !lock.is_additional);
-                let revision = self.header.revision;
                 let range_end =
                     part.ranges.iter().filter(|range| range.from == *key).map(|range| range.to.clone()).max();
-                let lock = KeyLock { key: key.clone(), owner: *owner, revision, intent, is_additional, range_end };
-                self.set_lock(lock.id(), Some(lock));
+                self.take_lock(key, *owner, intent, range_end);
             }
             let entry = self.entries.get(key).filter(|_| part.reads.contains(key)).map(|held| held.entry.clone());
             let lock = self.locks.values().find(is_own).expect("the key was just locked");
             GrantedLock { key: key.clone(), revision: lock.revision, is_written: lock.intent != Intent::Keep, entry }
         });
         StepAnswer::Granted(granted.collect())
+    }
+
+    pub(super) fn take_lock(
+        &mut self,
+        key: &Key,
+        owner: TransactionId,
+        intent: Intent,
+        range_end: Option<bytes::Bytes>,
+    ) {
+        self.header.revision = self.header.revision.next();
+        let is_additional = self.locks.values().any(|lock| lock.key == *key && !lock.is_additional);
+        let lock =
+            KeyLock { key: key.clone(), owner, revision: self.header.revision, intent, is_additional, range_end };
+        self.set_lock(lock.id(), Some(lock));
     }
 
     fn decide(&mut self, at: CommandPosition, decide: &Decide) -> CommandOutcome {
@@ -165,9 +193,25 @@ impl Shard {
     /// locked their keys.
     fn run(&mut self, decide: &Decide) -> CommandOutcome {
         let whole = &decide.transaction;
-        let lock_of = |key: &Key| decide.granted.iter().find(|lock| lock.key == *key);
         let own = whole.part(|position| decide.granted.iter().all(|lock| lock.id().position != position));
-        let own = Transaction { topic: whole.topic.clone(), ..own };
+        let mut own = Transaction { topic: whole.topic.clone(), ..own };
+
+        // An increment that fits a counter group is a member that finishes immediately.
+        let is_grouped = |increment: &mut Increment| {
+            self.owns(&increment.key) && blind_increment(whole, &increment.key).is_some() && self.fits_group(increment)
+        };
+        let grouped: Vec<_> = own.increments.extract_if(.., is_grouped).collect();
+        let mut granted = decide.granted.clone();
+        for Increment { key, .. } in &grouped {
+            self.header.revision = self.header.revision.next();
+            granted.push(GrantedLock {
+                key: key.clone(),
+                revision: self.header.revision,
+                is_written: true,
+                entry: None,
+            });
+        }
+        let lock_of = |key: &Key| granted.iter().find(|lock| lock.key == *key);
         if own.keys().any(|key| !self.owns(key)) || self.is_blocked_by_lock(&own) {
             return outcome_of(AbortReason::Aborted);
         }
@@ -203,7 +247,11 @@ impl Shard {
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
             self.set_listed(whole.position(), lock.id(), true);
         }
-        self.effects.insert(first_effect, Effect::Committed(Box::new(decide.clone()), committed.clone()));
+        for (increment, lock) in grouped.iter().zip(&granted[decide.granted.len()..]) {
+            self.finish_member(&lock.key, lock.id(), increment.by, true);
+        }
+        let decide = Box::new(Decide { granted, ..decide.clone() });
+        self.effects.insert(first_effect, Effect::Committed(decide, committed.clone()));
         CommandOutcome::Transacted(Box::new(committed))
     }
 
@@ -226,7 +274,21 @@ impl Shard {
     }
 
     fn finish(&mut self, id: LockId, commits: bool) {
-        let Some(KeyLock { key, revision, intent, .. }) = self.locks.get(&id).cloned() else { return };
+        let Some(lock) = self.locks.get(&id).cloned() else { return };
+        match lock.intent {
+            Intent::Add(by) => {
+                self.set_lock(id, None);
+                self.finish_member(&lock.key, id, by, commits);
+                self.update_group(&lock.key, |group| group.is_closed = true);
+                self.end_group(&lock.key);
+            }
+            Intent::Group(_) => self.end_group(&lock.key),
+            _ => self.release(id, lock, commits),
+        }
+    }
+
+    /// Removes the lock `id`, and performs the given write if `commits` is set.
+    pub(super) fn release(&mut self, id: LockId, KeyLock { key, revision, intent, .. }: KeyLock, commits: bool) {
         self.set_lock(id, None);
         let (kind, value) = match intent {
             Intent::Put(value, lifetime) if commits => {

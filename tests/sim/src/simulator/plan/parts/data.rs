@@ -24,6 +24,8 @@ pub struct Data {
     pub spread_percent: u32,
     /// Percentage of cross-shard transactions that are replaced by a burst of transactions that all read one key.
     pub shared_percent: u32,
+    /// Percentage of writes and transactions that come with a burst of transactions that all increment one counter.
+    pub rush_percent: u32,
     /// Number of partitions in the simulated topic, or 0 for no topic. Runs with a topic also have transactions that
     /// increment counters.
     pub partitions: u32,
@@ -46,6 +48,7 @@ impl Default for Data {
             pause_micros_max: 8_000_000,
             spread_percent: 0,
             shared_percent: 0,
+            rush_percent: 0,
             partitions: 0,
             publish_millis: 1_000,
             forge_millis: 0,
@@ -66,6 +69,7 @@ impl Plan {
             interrupted_percent: [0, 2, 20][rng.usize(..3)],
             spread_percent: [0, 20, 60, 60][self.stream("spread").usize(..4)],
             shared_percent: [0, 20][self.stream("shared keys").usize(..2)],
+            rush_percent: [0, 0, 0, 5][self.stream("shared counters").usize(..4)],
             ..Data::default()
         };
         self.data.partitions = [0, 0, 1, 2][self.stream("topics").usize(..4)];
@@ -159,6 +163,7 @@ impl Plan {
         self.faults.kill = self.faults.kill.max([0.0, 20.0][rng.usize(..2)]);
         self.faults.transfer = self.faults.transfer.max([0.0, 30.0][rng.usize(..2)]);
         self.faults.pause = self.faults.pause.max([0.0, 20.0][rng.usize(..2)]);
+        self.data.rush_percent = [0, 20][self.stream("shared counters").usize(..2)];
         self.draw_shared_locks();
     }
 

@@ -21,7 +21,7 @@ use crate::simulator::{
     world::{World, data::key},
 };
 
-const SHARDS: [ShardId; 4] = [ShardId(1), ShardId(2), ShardId(3), ShardId(4)];
+pub(super) const SHARDS: [ShardId; 4] = [ShardId(1), ShardId(2), ShardId(3), ShardId(4)];
 const PROPERTY: &str = "conflicting transactions wait in line";
 /// Maximum duration of a call, in microseconds. A queue of 64 callers takes about a third of this.
 const CALL_MICROS_MAX: u64 = 2 * SECOND;
@@ -51,7 +51,7 @@ pub(super) fn begin(stage: &mut ScenarioDriver) -> Result<Vec<usize>, &'static s
 /// Lets one caller for each of `shapes` repeat it for `micros`, and returns the commits per second. The first caller
 /// pauses for `pause_micros` between its calls. Aborted calls are retried. Fails the run if a call fails or takes too
 /// long.
-fn measure(world: &mut World, shapes: &[Shape], pause_micros: u64, micros: u64) -> u64 {
+pub(super) fn measure(world: &mut World, shapes: &[Shape], pause_micros: u64, micros: u64) -> u64 {
     let (start, commits) = (world.now, world.data.commits);
     let mut end = start + micros;
     let send = |world: &mut World, caller: usize| {

@@ -5,6 +5,7 @@
 //! one kind of fault. The seed selects the scenario and randomizes the load and delays. All checks of an ordinary run
 //! also apply.
 
+mod counters;
 mod deletes;
 mod expiry;
 mod heavy_writers;
@@ -74,6 +75,10 @@ const SCENARIOS: &[Scenario] = &[
         lock_queues::four_shards,
         range_locks::readers_of_one_range,
     ),
+    ("many callers increment the same counters", lock_queues::slow_syncs, counters::random_shape),
+    ("increments share a counter with its readers", lock_queues::slow_syncs, counters::among_readers),
+    ("some increments also wait for a shared key", lock_queues::slow_syncs, counters::convoy),
+    ("counter groups meet cuts, a split, a move and a restart", counters::constant_rush, counters::disturbances),
 ];
 
 /// Number of scenarios that check latency and resource limits. Any range of this many consecutive seeds runs each

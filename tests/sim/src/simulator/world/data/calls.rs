@@ -92,6 +92,14 @@ fn command_of(operation: &Operation) -> Command {
 impl World {
     pub(super) fn begin_call(&mut self, client: usize) {
         let ttl = Ttl::from_millis(self.plan.data.ttl_millis_max).expect("the plan's times are short");
+        let rush_percent = if self.plan.data.spread_percent > 0 { self.plan.data.rush_percent } else { 0 };
+        for mut transaction in self.data.draw_rush(rush_percent, ttl) {
+            if self.data.last.is_multiple_of(8) {
+                self.add_ranges(&mut transaction);
+            }
+            self.transact(client, transaction);
+            self.data.last += 1;
+        }
         if let Some(mut sale) = self.data.draw_sale(self.plan.data.spread_percent, ttl) {
             self.add_ranges(&mut sale);
             self.transact(client, sale);

@@ -102,6 +102,12 @@ impl World {
                 if let Some(last) = transaction.mutations.last().filter(|_| !self.closing && self.data.rng.bool()) {
                     self.read_key(0, last.key.clone());
                 }
+                if let Some(last) = transaction.increments.last()
+                    && !self.closing
+                    && self.plan.data.rush_percent > 0
+                {
+                    self.read_key(0, last.key.clone());
+                }
             }
             Err(error) if error.kind() == ErrorKind::Invalid && self.plan.members.older == 0 => {
                 self.fail("who keeps to the rules is not told otherwise", format!("{transaction:?} failed: {error}"));

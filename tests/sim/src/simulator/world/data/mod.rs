@@ -118,6 +118,8 @@ pub(crate) struct DataClients {
     counter_ttl_rng: Rng,
     /// The random stream for range requirements, or `None` if the run has none.
     ranges_rng: Option<Rng>,
+    /// The random stream for concurrent increments of one counter.
+    rush_rng: Rng,
 }
 
 impl DataClients {
@@ -144,6 +146,7 @@ impl DataClients {
             bounds_rng: plan.stream("bounds"),
             counter_ttl_rng: plan.stream("counter TTLs"),
             ranges_rng: (plan.data.spread_percent > 0).then(|| plan.stream("ranges")),
+            rush_rng: plan.stream("rushes"),
         }
     }
 
@@ -329,10 +332,15 @@ impl World {
                     Err(what) => self.fail(atomic::NAME, what),
                 },
                 Effect::LockReleased(lock, change) => {
-                    if let Err(what) = self.data.cross_shard.freed(lock, change.as_ref()) {
+                    if let Err(what) = self.data.cross_shard.freed(at, lock, change.as_ref()) {
                         self.fail(atomic::NAME, what);
                     }
                     change.into_iter().for_each(|change| self.data.versions.add(at, change));
+                }
+                Effect::MemberFinished(lock, adds) => {
+                    if let Err(what) = self.data.cross_shard.member_finished(lock, adds) {
+                        self.fail(atomic::NAME, what);
+                    }
                 }
                 Effect::Changed(change) => {
                     if let Err(what) = self.data.cross_shard.changed(at, &change) {
