@@ -21,12 +21,12 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    /// Records the total number of requests that `node` has served. A node that reports none counts as busy.
-    pub(super) fn record(&mut self, node: NodeId, served: Option<u64>) {
-        let current = (Instant::now(), served.unwrap_or(0));
+    /// Records the total number of requests that `node` has served.
+    pub(super) fn record(&mut self, node: NodeId, served: u64) {
+        let current = (Instant::now(), served);
         let window = self.windows.entry(node).or_insert(current);
         let (began, served_before) = *window;
-        self.is_busy |= served.is_none_or(|served| served.abs_diff(served_before) > IDLE_REQUESTS_MAX);
+        self.is_busy |= served.abs_diff(served_before) > IDLE_REQUESTS_MAX;
         if began.elapsed() >= WINDOW {
             *window = current;
         }
@@ -41,22 +41,15 @@ mod tests {
     async fn a_trickle_of_requests_is_idle_and_a_burst_on_one_node_is_not() {
         let mut activity = Activity::default();
         for second in 0..100 {
-            activity.record(NodeId(1), Some(1_000_000 + 5 * second));
-            activity.record(NodeId(2), Some(7));
+            activity.record(NodeId(1), 1_000_000 + 5 * second);
+            activity.record(NodeId(2), 7);
             tokio::time::advance(WINDOW).await;
         }
         assert!(!activity.is_busy);
 
-        activity.record(NodeId(2), Some(100));
+        activity.record(NodeId(2), 100);
         assert!(activity.is_busy);
-        activity.record(NodeId(2), Some(100));
+        activity.record(NodeId(2), 100);
         assert!(activity.is_busy, "the backup stays limited");
-    }
-
-    #[tokio::test]
-    async fn a_node_of_an_older_release_counts_as_busy() {
-        let mut activity = Activity::default();
-        activity.record(NodeId(1), None);
-        assert!(activity.is_busy);
     }
 }

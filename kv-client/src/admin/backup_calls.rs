@@ -133,7 +133,7 @@ impl Nodes {
             .unwrap_or_else(|_| Err(self.drop_connection(node, ErrorKind::Timeout, TIMEOUT_MESSAGE)));
 
         if let Ok(response) = &response {
-            lock(&self.activity).record(node, response.served_requests);
+            lock(&self.activity).record(node, response.served_requests());
         }
 
         let mut results = response.map(|response| response.results.into_iter());

@@ -189,19 +189,12 @@ async fn errors_for_invalid_operations_list_the_valid_choices() {
 }
 
 #[tokio::test]
-async fn a_leadership_transfer_is_permanent_if_the_version_supports_it() {
+async fn a_leadership_transfer_is_permanent() {
     let cluster = Cluster::start(3);
     let admin = cluster.client().await.admin();
     let operation = admin.transfer_leadership(ShardId(2), NodeId(3));
-    assert!(operation.clone().wait(LONG).await.unwrap().is_done());
-    assert_eq!(
-        operations(&cluster),
-        [AdminOperation::TransferLeader { shard: 2, to: 3 }],
-        "the preferred leader can't be changed yet"
-    );
-
     cluster.raise_level();
-    operation.wait(LONG).await.unwrap();
+    assert!(operation.wait(LONG).await.unwrap().is_done());
     let shard = &admin.shards().await.unwrap()[2];
     assert_eq!((shard.leader, shard.nodes()), (Some(NodeId(3)), [3, 1, 2].map(NodeId).to_vec()));
 }

@@ -187,7 +187,6 @@ async fn handshake_response(
                 run: start.run,
                 earlier: starts::earlier_to_wire(earlier),
                 level: shared.identity.level.0,
-                takes_frames: true,
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
             (Content::Welcome(welcome), Some(peer))

@@ -180,11 +180,12 @@ async fn try_commit(
     backend: &Backend,
     contender: &mut Contender<'_>,
 ) -> Result<ControlFlow<Committed, Delay>> {
-    if keys.is_empty() {
-        return commit.run(backend, contender).await.map(ControlFlow::Break);
-    }
+    // Without keys, this leaves the queues of earlier attempts, so that the calls behind this one don't wait for its commit.
     if let Some(delay) = contender.before_write(keys) {
         return Ok(ControlFlow::Continue(delay));
+    }
+    if keys.is_empty() {
+        return commit.run(backend, contender).await.map(ControlFlow::Break);
     }
 
     loop {

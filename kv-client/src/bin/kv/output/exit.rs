@@ -142,6 +142,9 @@ fn advice(error: &Error) -> &'static str {
             "A snapshot ends when one of its nodes stops. Run the command again; `kv status` shows which nodes answer. If \
              that node is only slow, allow more time with --timeout."
         }
+        ErrorKind::Unavailable if error.message().contains("waiting for `kv init`") => {
+            "For a new cluster, start all of its initial nodes, and run `kv init`. If the cluster has existed, look for its data."
+        }
         ErrorKind::Unavailable => {
             "Check that the nodes run and that --endpoints (or KV_ENDPOINTS) names them; `kv status` shows which answer. If \
              they are slow to answer, allow more time with --timeout."

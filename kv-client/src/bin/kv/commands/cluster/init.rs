@@ -7,7 +7,7 @@ use serde_json::json;
 use super::status::POLL_INTERVAL;
 use crate::{
     options::{Common, typed},
-    output::{Output, exit::Exit},
+    output::{Format, Output, exit::Exit},
 };
 
 /// Arguments of `kv init`.
@@ -22,7 +22,12 @@ pub(crate) struct Init {
 pub(crate) async fn run(common: &Common, args: Init, output: &Output) -> Result<(), Exit> {
     let began = Instant::now();
     let wait = args.wait.max(common.timeout);
-    let is_new = common.builder().deadline(wait).init().await?;
+    let is_new = common
+        .builder()
+        .deadline(wait)
+        .init()
+        .await
+        .map_err(|error| Exit::Stopped(error, "It is safe to run `kv init` again.".to_owned()))?;
 
     let client = common.connect().await?;
     let cluster = client.cluster_id().await?.to_string();
@@ -38,5 +43,8 @@ pub(crate) async fn run(common: &Common, args: Init, output: &Output) -> Result<
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    output.success(&summary, &json!({ "cluster": cluster, "created": is_new }), is_new.into())
+    match output.format {
+        Format::Json => output.line(json!({ "cluster": cluster, "created": is_new })),
+        Format::Table | Format::Raw => output.line(format!("OK  {summary}")),
+    }
 }
