@@ -396,11 +396,8 @@ fn check_collector(url: &str) -> Result<(), String> {
             "`traces` is {url:?}; it must be a collector's gRPC endpoint, without TLS: http://127.0.0.1:4317"
         ));
     }
-    if cfg!(feature = "traces") {
-        Ok(())
-    } else {
-        Err("this build does not support tracing; build it with `--features traces`".to_owned())
-    }
+    cfg!(feature = "traces")
+        .ok_or_else(|| "this build does not support tracing; build it with `--features traces`".to_owned())
 }
 
 /// Validates a peer address that will be advertised to other nodes.

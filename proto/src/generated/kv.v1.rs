@@ -6115,7 +6115,7 @@ pub struct RunStepsResponse {
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<BackupStepResult>,
     /// The number of requests for keys and topics that the node has served since it started, excluding long polls. A
-    /// backup uses its growth to tell whether the cluster is idle. Not set by nodes of release 0.1.7.
+    /// backup uses its growth to tell whether the cluster is idle.
     #[prost(uint64, optional, tag = "2")]
     pub served_requests: ::core::option::Option<u64>,
 }
@@ -7064,10 +7064,6 @@ pub struct PeerWelcome {
     /// The highest feature level that the callee's build supports. 0 (unset) means level 1.
     #[prost(uint32, tag = "8")]
     pub level: u32,
-    /// Whether the callee's peer port also accepts connections that send the Exchange call's messages as plain
-    /// length-prefixed frames, without HTTP/2.
-    #[prost(bool, tag = "9")]
-    pub takes_frames: bool,
     /// The addresses of the callee and of the peers that it can reach. Only sent if the caller set `PeerHello.searches`.
     #[prost(message, repeated, tag = "10")]
     pub addresses: ::prost::alloc::vec::Vec<PeerAddress>,

@@ -220,11 +220,8 @@ const NOT_A_PATH_MESSAGE: &str = "must be the path of a file, and not its conten
 /// reads it when it is needed.
 fn check_path(value: &str) -> Checked {
     let is_like_a_path = value.starts_with(['/', '.']) && !value.contains(char::is_control);
-    if is_like_a_path || std::path::Path::new(value).exists() {
-        Ok(())
-    } else {
-        Err(format!("names no file; it {NOT_A_PATH_MESSAGE}"))
-    }
+    (is_like_a_path || std::path::Path::new(value).exists())
+        .ok_or_else(|| format!("names no file; it {NOT_A_PATH_MESSAGE}"))
 }
 
 fn read_text(path: &str) -> Checked<String> {

@@ -174,10 +174,9 @@ impl Caller {
     }
 
     pub(super) fn require_all(&self, action: &str) -> Result<()> {
-        if self.rights.all {
-            return Ok(());
-        }
-        Err(Failure::denied(format!("only a ticket with `all` may {action}; leave that to a backend")))
+        self.rights
+            .all
+            .ok_or_else(|| Failure::denied(format!("only a ticket with `all` may {action}; leave that to a backend")))
     }
 
     pub(super) fn readable_key(&self, key: Bytes) -> Result<Bytes> {

@@ -168,8 +168,6 @@ fn ask(question: &str, is_correct: impl FnOnce(&str) -> bool) -> Result<(), Fail
     eprint!("{question}");
     let mut answer = String::new();
     let read = io::stderr().flush().and_then(|()| io::stdin().read_line(&mut answer));
-    if read.is_ok() && is_correct(answer.trim()) {
-        return Ok(());
-    }
-    Err(Failure::new(Trouble::Internal, "the answer does not match; nothing was changed"))
+    (read.is_ok() && is_correct(answer.trim()))
+        .ok_or_else(|| Failure::new(Trouble::Internal, "the answer does not match; nothing was changed"))
 }

@@ -31,10 +31,7 @@ impl Failures {
     /// Returns an error if any operation failed. As with other commands, the exit code is 8 if a write's outcome is
     /// unknown.
     pub(super) fn check(&self) -> Result<(), Exit> {
-        if self.0.is_empty() {
-            return Ok(());
-        }
-        Err(Exit::Status(if self.has_unknown_outcome() { 8 } else { 1 }, None))
+        self.0.is_empty().ok_or_else(|| Exit::Status(if self.has_unknown_outcome() { 8 } else { 1 }, None))
     }
 
     fn has_unknown_outcome(&self) -> bool {
