@@ -133,7 +133,8 @@ class Commit:
     """What the last run of a transaction function wrote."""
 
     revisions: dict[bytes, int]
-    """The revision of each key that was put, deleted or incremented. Deleting an absent key yields 0."""
+    """The revision of each key that was put, deleted or incremented. Deleting an absent key yields 0. A counter that
+    was incremented concurrently may be stored at a later revision."""
     published: Published | None
 
 

@@ -8,8 +8,12 @@ use std::assert_matches;
 
 use super::*;
 use crate::model::{
-    command::{Lifetime, Mutation, Transacted, Transaction, two_phase::Step},
-    types::Ttl,
+    command::{
+        Lifetime, Mutation, Transacted, Transaction,
+        two_phase::{OnConflict, Prepare, Step, StepAnswer, TransactionId},
+    },
+    ring,
+    types::{Sequence, SessionId, Ttl},
 };
 
 /// The staleness bound for bounded reads in these tests, equal to two ticks.
@@ -176,6 +180,25 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
     assert_eq!(fixture.read(fixture.locked.clone()).as_deref(), Some("async"));
     let later = fixture.ask(fixture.leader, put(write(&fixture.locked, "later"), Durability::Async));
     assert_matches!(fixture.reply(later), Ok(Answer::Accepted { .. }), "the state has caught up");
+}
+
+#[test]
+fn a_repeated_prepare_gets_its_lock_although_a_write_waits_for_it() {
+    let mut fixture = Fixture::new(&Settings::default());
+    let owner =
+        TransactionId { primary: ring::position(b"home"), session: SessionId::default(), sequence: Sequence(1) };
+    let part = Transaction { reads: vec![key(&fixture.locked)], ..Transaction::default() };
+    let prepare = Step::Prepare(Prepare { owner, part, read_bytes_max: 100, on_conflict: OnConflict::Refuse });
+    let assert_granted = |fixture: &mut Fixture| {
+        let id = fixture.ask(fixture.leader, Operation::Step(Box::new(prepare.clone())));
+        assert_matches!(fixture.reply(id), Ok(Answer::Stepped(answer)) if matches!(**answer, StepAnswer::Granted(_)));
+    };
+
+    assert_granted(&mut fixture);
+    let put = Operation::Write { write: write(&fixture.locked, "new"), durability: None };
+    let put = fixture.ask(fixture.leader, put);
+    fixture.assert_waits(put);
+    assert_granted(&mut fixture);
 }
 
 #[test]

@@ -152,7 +152,8 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Commit {
-    /// The revision of each key that was put, deleted or incremented. Deleting an absent key yields revision 0.
+    /// The revision of each key that was put, deleted or incremented. Deleting an absent key yields revision 0. A
+    /// counter that was incremented concurrently may be stored at a later revision.
     pub revisions: BTreeMap<Bytes, Revision>,
     /// The partition and offset of the first message that the transaction published, if any.
     pub published: Option<Published>,

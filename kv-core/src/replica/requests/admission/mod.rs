@@ -99,7 +99,7 @@ impl Requests {
                 self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
             }
             Operation::AwaitMessages(wait) => self.topic_waits.queue(id, deadline, *wait, cx),
-            Operation::Step(step) => self.blocked.admit_step(waiting, step, &mut self.proposals, cx),
+            Operation::Step(step) => self.blocked.admit_step(waiting, step, machine, &mut self.proposals, cx),
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
                 self.proposals.queue(QueuedCommand { waiting, command: Command::Write(write), durability });

@@ -142,11 +142,12 @@ impl BlockedRequests {
     }
 
     /// Passes a two-phase commit step to the lock queue if it may wait, and otherwise to `proposals`. A `Prepare` that
-    /// can't wait is refused if it would pass a waiting request or delay an overdue expiry.
+    /// can't wait is refused if it would pass a waiting request or delay an overdue expiry, unless it already has its locks.
     pub(super) fn admit_step(
         &mut self,
         waiting: CommandWaiter,
         step: Box<Step>,
+        machine: &Machine,
         proposals: &mut Proposals,
         cx: &mut Context<'_>,
     ) {
@@ -159,6 +160,7 @@ impl BlockedRequests {
         }
         if let Step::Prepare(prepare) = &*step
             && let Some(key) = self.awaited_key(prepare)
+            && !usable_state(machine).is_some_and(|state| LockQueue::is_repeated(prepare, state, proposals))
         {
             point!(PrepareMetAWaiter);
             return cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(StepAnswer::Contended(key)))));

@@ -292,7 +292,20 @@ impl LockQueue {
 
     /// Returns a key of `prepare` that an earlier request is waiting for, or has the turn on.
     pub(super) fn claimed_key(&self, prepare: &Prepare) -> Option<Key> {
-        if self.waiters.is_empty() { None } else { self.claimed.conflict(&keys_to_lock(prepare)).cloned() }
+        if self.waiters.is_empty() {
+            return None;
+        }
+        let claimed = self.claimed.conflict(&keys_to_lock(prepare))?.clone();
+
+        // A transaction only waits in line if one of its own keys is hot, so don't name the head of that key's partition.
+        let in_partition = prepare.part.keys().find(|key| partition_head(key).as_ref() == Some(&claimed));
+        Some(in_partition.cloned().unwrap_or(claimed))
+    }
+
+    /// Returns whether `prepare` is a copy of a step that has its locks, or is about to get them.
+    pub(super) fn is_repeated(prepare: &Prepare, state: &ShardState, proposals: &Proposals) -> bool {
+        proposals.unapplied_steps().any(|step| matches!(step, Step::Prepare(other) if other.owner == prepare.owner))
+            || prepare.part.keys().any(|key| state.is_locked_by(key, &prepare.owner))
     }
 
     /// Appends a write that hit a lock, or a step that [may wait](Step::may_wait) and that [`Self::rejoin`] didn't find.
@@ -559,4 +572,25 @@ fn keys_to_lock(prepare: &Prepare) -> Wanted {
     let keys =
         prepare.part.shared_accesses().map(|(key, it)| (key.clone(), if is_shared { it } else { exclusive(it) }));
     Wanted { keys: keys.chain(heads).collect(), ranges: prepare.part.ranges.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::command::Transaction;
+
+    #[test]
+    fn a_prepare_that_meets_a_claimed_partition_is_told_one_of_its_own_keys() {
+        let key = Key::new("topics/jobs/{jobs/0}m/1").unwrap();
+        let head = partition_head(&key).unwrap();
+        let owner = TransactionId { primary: Position(0), session: SessionId::default(), sequence: Sequence(1) };
+        let waiting = CommandWaiter { request: RequestId(1), deadline: Time(0), answered: false };
+        let mut queue = LockQueue::default();
+        let turn = Step::AwaitTurn(AwaitTurn { owner, keys: vec![(head, Access::Write)] });
+        queue.join(waiting, Command::Step(Box::new(turn)), Time(0));
+
+        let part = Transaction { reads: vec![key.clone()], ..Transaction::default() };
+        let prepare = Prepare { owner, part, read_bytes_max: 0, on_conflict: OnConflict::Refuse };
+        assert_eq!(queue.claimed_key(&prepare), Some(key));
+    }
 }
