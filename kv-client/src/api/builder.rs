@@ -330,8 +330,14 @@ impl ClientBuilder {
     pub async fn init(&self) -> Result<bool> {
         self.check()?;
         // A new cluster can't have the expected id.
-        if self.settings.dial.cluster.is_some() {
-            return self.clone().connect().await.map(|_| false);
+        if let Some(cluster) = self.settings.dial.cluster {
+            return self.clone().connect().await.map(|_| false).map_err(|error| {
+                let advice = "to create a new cluster, give the addresses without a cluster id or a context";
+                Error::not_applied(
+                    error.kind(),
+                    format!("cluster {cluster} was not found; {advice}: {}", error.message()),
+                )
+            });
         }
         let dialer = Dialer::new(&self.settings.dial)?;
         init(&self.settings.dial.endpoints, &dialer, self.settings.deadline.min(TIMEOUT_MAX)).await

@@ -232,7 +232,11 @@ impl Bootstrapper {
     pub fn init_token(&self) -> Option<Incarnation> {
         let is_ready = match self.is_lowest() {
             true => self.existing.found_none() && self.all_are_bound(),
-            false => self.may_bind() && self.all_are_unbootstrapped(),
+            false => {
+                // The lowest member may have a new directory, to which this node isn't bound yet.
+                let lowest = self.announcements.values().next().map(|(lowest, _)| lowest.incarnation);
+                self.may_bind() && self.all_are_unbootstrapped() && lowest == self.file.lowest
+            }
         };
         self.file.lowest.filter(|_| is_ready && self.phase == Phase::Unbootstrapped)
     }

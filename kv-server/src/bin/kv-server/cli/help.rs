@@ -3,7 +3,7 @@
 use kv_client::console::help::Groups;
 
 pub(super) const SERVE_EXAMPLES: &[&str] = &[
-    "# A cluster of one node",
+    "# A cluster of one node, which serves once you have run `kv init`",
     "kv-server serve --peers 127.0.0.1:7201 --peer 127.0.0.1:7201 --data data/1",
     "# The first of three nodes, in a trusted network",
     "kv-server serve --peers host1:7201,host2:7201,host3:7201 --peer host1:7201 \\",

@@ -316,7 +316,7 @@ impl Keys {
     /// Fills in every setting that is unset in `self` from `other`.
     pub(super) fn or(self, other: Self) -> Self {
         first_of!(self, other;
-            peers, cluster_id,   stop_delay_ms,
+            peers, cluster_id, stop_delay_ms,
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, ui, ui_write, traces, http_hosts, http_origins, http_connections_max, watch_history_bytes,
