@@ -185,8 +185,13 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
 #[test]
 fn a_repeated_prepare_gets_its_lock_although_a_write_waits_for_it() {
     let mut fixture = Fixture::new(&Settings::default());
-    let owner =
-        TransactionId { primary: ring::position(b"home"), session: SessionId::default(), sequence: Sequence(1) };
+    let owner = TransactionId {
+        primary: ring::position(b"home"),
+        session: SessionId::default(),
+        sequence: Sequence(1),
+        digest: Default::default(),
+        user: Default::default(),
+    };
     let part = Transaction { reads: vec![key(&fixture.locked)], ..Transaction::default() };
     let prepare = Step::Prepare(Prepare { owner, part, read_bytes_max: 100, on_conflict: OnConflict::Refuse });
     let assert_granted = |fixture: &mut Fixture| {

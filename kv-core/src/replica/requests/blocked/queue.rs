@@ -583,7 +583,13 @@ mod tests {
     fn a_prepare_that_meets_a_claimed_partition_is_told_one_of_its_own_keys() {
         let key = Key::new("topics/jobs/{jobs/0}m/1").unwrap();
         let head = partition_head(&key).unwrap();
-        let owner = TransactionId { primary: Position(0), session: SessionId::default(), sequence: Sequence(1) };
+        let owner = TransactionId {
+            primary: Position(0),
+            session: SessionId::default(),
+            sequence: Sequence(1),
+            digest: Default::default(),
+            user: Default::default(),
+        };
         let waiting = CommandWaiter { request: RequestId(1), deadline: Time(0), answered: false };
         let mut queue = LockQueue::default();
         let turn = Step::AwaitTurn(AwaitTurn { owner, keys: vec![(head, Access::Write)] });
