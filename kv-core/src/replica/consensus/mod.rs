@@ -110,8 +110,8 @@ impl Consensus {
     /// Opens a replica's Raft state from its recovered log and its newest readable checkpoint.
     ///
     /// # Errors
-    /// Fails if the log is missing entries that were synced earlier. The replica must not serve requests from such a
-    /// log.
+    /// Fails if the log is missing entries that were synced earlier, or has an invalid replica id. The replica must not
+    /// serve requests from such a log.
     pub(crate) fn open(
         shard: ShardId,
         recovered: RecoveredShard,
@@ -123,6 +123,10 @@ impl Consensus {
         let last = entries.last().map_or(boundary.index, |entry| entry.index);
         let last_term = entries.last().map_or(boundary.term, |entry| entry.term);
 
+        // raft-rs reserves id 0 for "no replica", and panics if it is given that id.
+        if replica == ReplicaId(0) {
+            return Err(BadLog(format!("shard {shard}: logged as replica 0, which is not a valid id")));
+        }
         // The commit index is written after the entries that it covers, so a shorter log has lost synced entries.
         if hard_state.commit > last {
             return Err(BadLog(format!(
