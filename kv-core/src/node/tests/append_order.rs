@@ -34,6 +34,7 @@ fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let follower = NodeId(leader.0 % 3 + 1);
     let last = |cluster: &Cluster, node| cluster.nodes[&node].shard_status(shard).unwrap().last_index.0;
+    cluster.begin_generation(shard);
     let first = last(&cluster, leader) + 1;
 
     cluster.delay(move |to, message| to == follower && message.lane() == Lane::Bulk);

@@ -9,8 +9,6 @@ use std::{
 
 use super::*;
 use crate::{
-    membership::bootstrap::BootstrapRecord,
-    model::level::Level,
     storage::disk::{NotRead, Replaced, StateStore},
     testing::{Hooks, Inboxes, LockStep, MemoryTrees},
     turn::io::Fetch,
@@ -225,6 +223,20 @@ impl Cluster {
         }
         self.run_ticks(40);
         assert!(self.nodes.values().all(|node| node.map().members.level == level));
+    }
+
+    /// Makes the leader of `shard` begin its generation. That takes an extra log entry ahead of the first command in a
+    /// term, so tests that count entries call this first.
+    pub(super) fn begin_generation(&mut self, shard: ShardId) {
+        self.open_session(shard, UserId::NOBODY);
+    }
+
+    /// Opens a session for `user`, and returns its id, which depends on the shard's random generation.
+    pub(super) fn open_session(&mut self, shard: ShardId, user: UserId) -> SessionId {
+        match self.answer(self.leader(shard), shard, Operation::OpenSession(user, None)) {
+            Ok(Answer::SessionOpened(session)) => session,
+            other => panic!("no session was opened: {other:?}"),
+        }
     }
 
     /// Completes the oldest pending checkpoint on the simulated slow disk of a single-node cluster.

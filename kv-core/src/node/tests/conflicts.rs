@@ -33,9 +33,9 @@ fn a_conflict_includes_the_entry_if_the_previous_one_was_requested() {
 fn a_conflict_includes_the_conflicting_entry_only_until_it_is_overwritten() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
-    cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY, None)).unwrap();
+    let session = cluster.open_session(shard, UserId::NOBODY);
     cluster.answer(leader, shard, put(write("a", "theirs"), Durability::Sync)).unwrap();
-    let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
+    let stamp = SessionStamp { session, sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
     for is_still_there in [true, true, false] {
         if !is_still_there {
             cluster.answer(leader, shard, put(write("a", "newer"), Durability::Sync)).unwrap();

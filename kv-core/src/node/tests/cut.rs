@@ -10,6 +10,7 @@ use crate::points::{self, Point};
 fn the_commands_of_a_turn_are_cut_into_entries_of_at_most_a_mebibyte() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
+    cluster.begin_generation(shard);
     let before = cluster.nodes[&leader].shard_status(shard).unwrap().last_index;
     let large = "x".repeat(600_000);
     let _before = points::take();
@@ -27,6 +28,7 @@ fn the_commands_of_a_turn_are_cut_into_entries_of_at_most_a_mebibyte() {
 fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
     let mut cluster = Cluster::start(1, 1, &Settings { apply_bytes_max: 1, ..Settings::default() });
     let (shard, node) = cluster.shard_and_leader(&key("a"));
+    cluster.begin_generation(shard);
     cluster.nodes.get_mut(&node).unwrap().watch_applied();
     let turn = |cluster: &mut Cluster| {
         let mut inputs = std::mem::take(cluster.inputs.get_mut(&node).unwrap());

@@ -142,7 +142,8 @@ fn followers_without_heartbeats_elect_nobody_until_their_promises_expire() {
 fn preferred_leaders_lead_as_soon_as_the_promise_of_their_start_is_over() {
     // Starting the cluster takes 40 ticks here, and the promise not to vote after startup lasts 33.
     let cluster = Cluster::start(3, 4, &Settings { election_ticks: 44, ..with_leases() });
-    for row in &cluster.nodes[&NodeId(1)].map().shards {
+    // Use the initial map, because the planner may since have chosen other preferred leaders.
+    for row in record(3, 4, 3).layout().shards {
         assert_eq!(Some(cluster.leader(row.shard)), row.preferred_leader());
     }
 }

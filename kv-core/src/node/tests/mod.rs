@@ -7,13 +7,14 @@ use bytes::Bytes;
 use super::*;
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    membership::bootstrap::tests::record,
+    membership::bootstrap::{BootstrapRecord, tests::record},
     model::{
         command::{Action, Condition, Previous, SessionStamp, Write},
         error::{Error, ErrorKind, Outcome},
+        level::Level,
         types::{
-            Digest, Durability, Entry, Key, LogIndex, META_SHARD, NodeId, ReplicaId, RequestId, Revision, Sequence,
-            SessionId, ShardId, Term, Token, UserId, Value,
+            Digest, Durability, Entry, Epoch, Key, LogIndex, META_SHARD, NodeId, ReplicaId, RequestId, Revision,
+            Sequence, SessionId, ShardId, Term, Token, UserId, Value,
         },
     },
     state::record::{Footer, StateHeader},
@@ -96,11 +97,25 @@ fn value_of(answer: &Result<Answer, Error>) -> Option<String> {
 #[test]
 fn preferred_leaders_lead_from_the_start_and_the_map_knows_all_addresses() {
     let cluster = Cluster::start(5, 8, &Settings::default());
-    for row in cluster.nodes[&NodeId(1)].map().shards.clone() {
+    // Use the initial map. The planner soon evens out the preferred leaders, and leadership follows much later.
+    for row in record(5, 8, 3).layout().shards {
         assert_eq!(cluster.leader(row.shard), row.preferred_leader().unwrap(), "shard {}", row.shard);
     }
     for node in cluster.nodes.values() {
         assert!(node.map().nodes.iter().all(|node| !node.client_address.is_empty()), "node {}", node.id());
+    }
+}
+
+#[test]
+fn only_a_cluster_upgraded_from_the_first_level_waits_for_acceptance() {
+    for level in [Level::FIRST, Level::SERVED_MIN, Level::NEWEST] {
+        let record = BootstrapRecord { level, ..record(3, 1, 3) };
+        let mut cluster = Cluster::open(&record, &Settings::default(), cluster::TestHooks::default());
+        cluster.run_ticks(40);
+        cluster.raise_level();
+        for node in cluster.nodes.values() {
+            assert_eq!(node.map().members.awaits_acceptance, level == Level::FIRST, "from level {level}");
+        }
     }
 }
 
@@ -153,9 +168,9 @@ fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_committed(
 fn another_user_neither_reads_nor_changes_a_session() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
-    cluster.answer(leader, shard, Operation::OpenSession(UserId(7), None)).unwrap();
+    let session = cluster.open_session(shard, UserId(7));
     let mut send = |user, number, durability| {
-        let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(number), floor: Sequence(number), user };
+        let stamp = SessionStamp { session, sequence: Sequence(number), floor: Sequence(number), user };
         cluster.answer(leader, shard, put(Write { session: Some(stamp), ..write("a", "1") }, durability))
     };
     send(UserId(7), 1, Durability::Sync).unwrap();
@@ -171,16 +186,15 @@ fn another_user_neither_reads_nor_changes_a_session() {
 fn a_write_sent_twice_in_a_session_runs_once() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
-    let opened = cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY, None));
-    assert_eq!(opened, Ok(Answer::SessionOpened(SessionId(1))));
-    let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
+    let session = cluster.open_session(shard, UserId::NOBODY);
+    let stamp = SessionStamp { session, sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
     let once = Write { condition: Condition::Absent, session: Some(stamp), ..write("a", "1") };
     let first = cluster.answer(leader, shard, put(once.clone(), Durability::Sync));
     let second = cluster.answer(leader, shard, put(once, Durability::Sync));
     for answer in [first, second] {
         assert_matches!(answer, Ok(Answer::Written { revision: Revision(1), .. }));
     }
-    let expired = SessionStamp { session: SessionId(9), ..stamp };
+    let expired = SessionStamp { session: SessionId(session.0 + 8), ..stamp };
     let write = Write { session: Some(expired), ..write("a", "2") };
     let refused = cluster.answer(leader, shard, put(write, Durability::Sync)).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::SessionExpired);
@@ -294,8 +308,16 @@ fn unservable_requests_are_rejected_with_a_reason() {
     let refused = cluster.answer(wrong, other, put(write("a", "1"), Durability::Sync)).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::NotLeader);
     assert!(refused.row().is_some());
-    let unknown = cluster.answer(leader, ShardId(99), get("a", Consistency::Linearizable)).unwrap_err();
-    assert_eq!(unknown.kind(), ErrorKind::Invalid);
+    // An unknown shard may come from a recent split, unless its epoch says that it has existed since bootstrap.
+    for (epoch, kind) in
+        [(None, ErrorKind::NoQuorum), (Some(Epoch(2)), ErrorKind::NoQuorum), (Some(Epoch(1)), ErrorKind::Invalid)]
+    {
+        let id = cluster.ask(leader, ShardId(99), get("a", Consistency::Linearizable));
+        let Some(Input::Request(request)) = cluster.inputs.get_mut(&leader).unwrap().last_mut() else { unreachable!() };
+        request.epoch = epoch;
+        cluster.settle();
+        assert_eq!(cluster.hooks.replies[&id].as_ref().unwrap_err().kind(), kind, "{epoch:?}");
+    }
     let meta = cluster.leader(META_SHARD);
     let misplaced = cluster.answer(meta, META_SHARD, put(write("a", "1"), Durability::Sync)).unwrap_err();
     assert_eq!(misplaced.kind(), ErrorKind::NotLeader);

@@ -54,6 +54,7 @@ fn an_entry_is_bounded_by_what_it_may_return_also_if_the_values_are_not_written_
     for kind in kinds {
         let (mut cluster, shard, node) = with_small_answer_budget();
         let last_index = |cluster: &Cluster| cluster.nodes[&node].shard_status(shard).unwrap().last_index.0;
+        cluster.begin_generation(shard);
         let before = last_index(&cluster);
         let asked: Vec<_> = (0..KEYS).map(|number| cluster.ask(node, shard, kind(number))).collect();
         cluster.run_ticks(1);

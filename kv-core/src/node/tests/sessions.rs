@@ -77,8 +77,7 @@ fn a_session_for_a_key_is_not_opened_behind_the_split_that_takes_the_key() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     cluster.raise_level();
     let shard = ShardId(1);
-    let operation =
-        Operation::ChangeCluster(Box::new(ClusterCommand::Split { shard, epoch: crate::model::types::Epoch(1) }));
+    let operation = Operation::ChangeCluster(Box::new(ClusterCommand::Split { shard, epoch: Epoch(1) }));
     cluster.answer(cluster.leader(META_SHARD), META_SHARD, operation).unwrap();
     let leader = cluster.leader(shard);
     let split = cluster.nodes[&leader].map().members.splits[&shard].clone();

@@ -18,8 +18,11 @@ fn tick(cluster: &mut Cluster, follower: NodeId) {
     for peer in peers {
         cluster.push_input(follower, Input::Peer { from: peer, message: PeerMessage::MapAsk { have } });
     }
+    let is_slow = cluster.nodes[&follower].environment.pressure.is_slow();
     cluster.push_input(follower, Input::Tick);
     cluster.settle();
+    // No peer reports the node as slow, so every round of pings clears the flag that the test has set.
+    cluster.nodes.get_mut(&follower).unwrap().environment.pressure.set_slow(is_slow);
 }
 
 /// Ticks a follower until it requests pre-votes, and returns the number of ticks that took.
