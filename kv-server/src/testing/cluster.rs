@@ -81,9 +81,6 @@ impl TestCluster {
         mut change: impl FnMut(&mut Config),
     ) -> Result<Self, Failure> {
         let cluster = Self::launch(nodes, data, &mut change)?;
-        if let Some(first) = cluster.nodes.values().find_map(|slot| slot.server.as_ref()) {
-            first.init().await?;
-        }
         cluster.ready().await?;
         Ok(cluster)
     }
@@ -134,12 +131,14 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// Waits until every running node is ready.
+    /// Waits until every running node is ready. If all nodes are empty, they first become a new cluster.
     ///
     /// # Errors
     /// Fails if a node fails before it is ready.
     pub async fn ready(&self) -> Result<(), Failure> {
         for server in self.nodes.values().filter_map(|slot| slot.server.as_ref()) {
+            // A node that fails is reported below, and one that was stopped is no error.
+            let _stopped = server.init().await;
             server.ready().await;
             if let Some(Ending::Failed(failure)) = server.ending() {
                 return Err(failure);

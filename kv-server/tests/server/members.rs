@@ -239,8 +239,8 @@ async fn a_new_node_joins_takes_replicas_and_is_the_same_after_a_restart() {
     write_all(&client, 0..20).await;
     assert_eq!(join(&mut cluster).await, 4);
     let identity = fs::read(cluster.data(4).join("identity")).unwrap();
-    assert_eq!(identity[8..12], [2, 0, 0, 0], "release 0.1.0 refuses this format");
-    assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8..12], [1, 0, 0, 0]);
+    assert_eq!(identity[8..12], [7, 0, 0, 0], "earlier releases refuse this format");
+    assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8..12], [7, 0, 0, 0]);
     timeout(TIMEOUT, cluster.drain(1)).await.expect("node 1 is drained in time").unwrap();
     assert!(map(&cluster, 4).await.shards.iter().all(|row| row.replicas.iter().any(|place| place.node == 4)));
     cluster.kill(1).unwrap();

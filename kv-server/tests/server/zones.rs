@@ -53,7 +53,7 @@ async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
     let mut cluster = TestCluster::start_with(5, None, |config| in_zone("aabbc", config)).await.unwrap();
     let client = cluster.client().await.unwrap();
     let admin = admin_at_level_3(&cluster).await;
-    assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8], 3, "release 0.1.1 refuses this format");
+    assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8], 7, "earlier releases refuse this format");
     // Wait until all nodes respond.
     let layout = until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 0).await;
     assert_eq!((layout.tolerance.node_failures, layout.tolerance.zone_failures), (1, 1));

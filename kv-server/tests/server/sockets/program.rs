@@ -173,6 +173,7 @@ async fn a_server_whose_cluster_is_replaced_is_not_healthy() {
         cluster.kill(1).unwrap();
         fs::remove_dir_all(cluster.data(1)).unwrap();
         cluster.restart(1).unwrap();
+        cluster.ready().await.unwrap();
         until(async || Caller::PLAIN.get(http, "/health").await.contains("503 Service Unavailable")).await;
     };
     tokio::select! {
