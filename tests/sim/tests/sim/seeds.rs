@@ -69,13 +69,17 @@ fn clusters_that_lost_a_quorum_recover() {
     // - 1_798_558_324: a surviving replica replays the promotion of a lost replica, which the observer must not count
     //   twice.
     // - 1_799_026_313: one entry recreates a lost topic and claims from it.
+    let mut discards = 0;
     let stats = (1..=30).chain([51, 599, 1_798_492_470, 1_798_513_921, 1_798_558_324, 1_799_026_313]).map(|seed| {
-        recovery::run(seed, Trace::new(None)).unwrap_or_else(|what| {
+        let stats = recovery::run(seed, Trace::new(None)).unwrap_or_else(|what| {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
-        })
+        });
+        // Each run resets the coverage counts when it starts.
+        discards += points::take().of(Point::LeftoversDiscarded);
+        stats
     });
     let stats = stats.reduce(RecoveryStats::and).unwrap();
-    assert!(points::take().of(Point::LeftoversDiscarded) > 0);
+    assert!(discards > 0, "no recovery left records outside a shard's arc");
     assert!(stats.intact > 0, "{stats:?}");
     assert!(stats.truncated > 0, "{stats:?}");
     assert!(stats.recreated > 0, "{stats:?}");

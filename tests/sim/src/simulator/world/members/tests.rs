@@ -120,14 +120,16 @@ fn a_cluster_splits_for_new_nodes_and_for_size_and_for_nothing_else() {
 
 #[test]
 #[ignore = "slow"]
-fn only_an_upgraded_cluster_waits_for_acceptance() {
+fn a_cluster_upgraded_from_the_last_release_does_not_wait_for_acceptance() {
+    // Only an upgrade from the first level waits, and no simulated build is that old. The tests of kv-core cover it.
     for older in [0, 3] {
         let mut world = World::new(plan(Members { older, ..Members::default() }), Trace::new(None));
         world.run_until(5_000_000);
         // The quiet phase upgrades all nodes and stops the operator.
         world.begin_quiet_phase();
         world.run_until(60_000_000);
-        assert_eq!(world.membership.map.members.awaits_acceptance, older > 0);
+        let members = &world.membership.map.members;
+        assert_eq!((members.level, members.awaits_acceptance), (Level::NEWEST, false));
     }
 }
 
