@@ -137,7 +137,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn an_unresponsive_older_node_may_be_left_out_and_must_upgrade_when_it_returns() {
+async fn the_level_rises_once_a_dead_older_node_is_removed_and_that_node_stays_out() {
     let mut cluster = cluster(3, |config| config.settings.level = Level::SERVED_MIN).await;
     upgrade(&mut cluster, 1..=2).await;
     let client = cluster.client().await.unwrap();
@@ -151,22 +151,8 @@ async fn an_unresponsive_older_node_may_be_left_out_and_must_upgrade_when_it_ret
     until_level(&cluster, 1, Level::NEWEST.0).await;
     until_level(&cluster, 2, Level::NEWEST.0).await;
     cluster.restart(3).unwrap();
-    // Wait until node 3 is rejected. It treats the rejection as temporary and keeps running.
-    until(|| async {
-        let page = scrape(&cluster, 1).await;
-        let mut refused = page.lines().filter(|line| line.starts_with("kv_peers_refused_total"));
-        refused.any(|line| line.contains("PROTOCOL") && !line.ends_with(" 0")).then_some(())
-    })
-    .await;
-    sleep(Duration::from_secs(1)).await;
-
-    // On a slow machine node 3 may already be fully removed. That is the only valid reason for it to exit.
-    let server = cluster.server(3).unwrap();
-    match server.ending() {
-        None => assert!(server.unready().is_some()),
-        Some(Ending::Failed(failure)) => assert!(failure.message.contains("was removed"), "{failure}"),
-        Some(ending) => panic!("{ending:?}"),
-    }
+    let ending = timeout(TIMEOUT, cluster.server(3).unwrap().ended()).await.unwrap();
+    assert!(matches!(&ending, Ending::Failed(failure) if failure.message.contains("was removed")), "{ending:?}");
     read_all(&client, 0..10).await;
 }
 

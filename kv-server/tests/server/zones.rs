@@ -142,7 +142,7 @@ async fn joins_deaths_and_recoveries_are_audited() {
     };
 
     let joined = cluster.join_with(|config| config.audit_log = None, |_| {}).await.unwrap();
-    assert_eq!(fs::read(cluster.data(joined).join("identity")).unwrap()[8], 3);
+    assert_eq!(fs::read(cluster.data(joined).join("identity")).unwrap()[8], 7);
     cluster.kill(joined).unwrap();
     until_audited(2).await;
 

@@ -36,7 +36,7 @@ fn the_doctors_exit_code_reflects_its_worst_finding() {
     cluster.ok("upgrade finish");
     cluster.ok(&format!("backup {}", store.path().display()));
     let faults = cluster.nodes.faults(1).unwrap();
-    faults.advance_clock(Duration::from_secs(30 * 3_600 + 60));
+    faults.advance_clock(Duration::from_mins(30 * 60 + 1));
     let ran = doctor();
     assert_eq!(
         (ran.code, json(&ran.out)["findings"][0]["what"].as_str()),
