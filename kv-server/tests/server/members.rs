@@ -17,10 +17,10 @@ use kv_server::{
     disk::RealFiles,
     testing::{TestCluster, until},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Request, Status, transport::Channel};
 
-use crate::support::{read_all, scrape, start_cluster, write_all};
+use crate::support::{read_all, start_cluster, write_all};
 
 /// Timeout for each test step, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_mins(1);
