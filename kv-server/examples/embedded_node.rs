@@ -24,7 +24,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     config.memory_bytes = Some(256 << 20);
     let server = Server::start(config)?;
 
-    // A node never creates a cluster by itself, so a wrong directory can't pass for an empty store.
+    // Only `init` creates a cluster, so a wrong directory can't pass for an empty store.
     if std::env::args_os().any(|argument| argument == "--init") {
         server.init().await?;
     }

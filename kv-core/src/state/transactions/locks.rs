@@ -288,7 +288,7 @@ impl Locks {
     /// Returns the write lock on `key`, or one of its read or range locks. Returns `None` if the key is not locked.
     #[inline]
     pub(crate) fn of(&self, key: &Key) -> Option<&KeyLock> {
-        // For a counter group, return the group's own lock, which outlasts its members.
+        // For a counter group, return the group's own lock, which outlives its members.
         if self.is_empty() {
             None
         } else {

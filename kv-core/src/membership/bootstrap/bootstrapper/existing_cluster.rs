@@ -1,4 +1,4 @@
-//! The check for an existing cluster, which keeps `kv init` from creating a second one beside it.
+//! The check for an existing cluster, which keeps `kv init` from creating a second one.
 //!
 //! Only other initial members can reject an initial member whose disk was wiped, and all of them may have been wiped
 //! too. However, members that joined later keep sending handshakes to its address. So a node that has just started

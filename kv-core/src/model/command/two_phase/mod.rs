@@ -258,7 +258,7 @@ pub enum StepAnswer {
     /// A waiting step is still in the lock queue, and keeps its place if it is resent immediately. Only a leader creates
     /// this response.
     Queued,
-    /// A waiting `Prepare` has left the lock queue, so its transaction may go on to wait in the next shard. Only a leader
+    /// A waiting `Prepare` has left the lock queue, so its transaction may now wait in the next shard. Only a leader
     /// creates this response, and the final response follows it.
     Admitted,
     /// The transaction's final decision, in response to a commit (`Decide`) or abort (`Resolve`) step. Also lists which
