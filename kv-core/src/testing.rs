@@ -261,7 +261,15 @@ impl StateStore for MemoryTrees {
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.scan(
             tree,
-            &Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX, shares_buffers: false },
+            &Span {
+                from,
+                to: &[u8::MAX],
+                reverse: false,
+                count_max,
+                bytes_max: usize::MAX,
+                shares_buffers: false,
+                changed_after: None,
+            },
         )
     }
 

@@ -9,8 +9,8 @@ use super::{
     level::Level,
 };
 
-/// Minimum non-zero value for both the replica transfer rate (in bytes per second) and the shard split threshold (in
-/// bytes). At a lower rate, a transfer would time out between two chunks.
+/// Minimum non-zero value for the replica transfer rate (in bytes per second), and for the settings that are sizes in
+/// bytes. At a lower rate, a transfer would time out between two chunks.
 pub const MOVED_BYTES_MIN: u64 = 65_536;
 /// The default value of [`Setting::RepairMinutes`].
 pub const REPAIR_MINUTES_DEFAULT: u32 = 10;
@@ -18,6 +18,8 @@ pub const REPAIR_MINUTES_DEFAULT: u32 = 10;
 pub const LOG_LEVELS: [&str; 4] = ["error", "warn", "info", "debug"];
 /// The default value of [`Setting::SlowMs`].
 pub const SLOW_MS_DEFAULT: u64 = 10;
+/// The default value of [`Setting::CatchUpHours`].
+pub const CATCH_UP_HOURS_DEFAULT: u64 = 24;
 /// The names of the leader placement modes. The value of [`Setting::Leaders`] is an index into this array.
 pub const LEADER_MODES: [&str; 2] = ["spread", "gathered"];
 
@@ -56,11 +58,16 @@ pub enum Setting {
     LeaderZone,
     /// Whether leaders are spread across all nodes or gathered on a few, as an index into [`LEADER_MODES`].
     Leaders,
+    /// Number of hours for which a shard keeps the names of deleted keys, so that watches can catch up. 0 keeps none.
+    CatchUpHours,
+    /// Maximum size in bytes of the names of deleted keys that one shard keeps. 0 selects 16 MiB or 5 % of the shard's
+    /// data, whichever is larger.
+    CatchUpBytes,
 }
 
 impl Setting {
     /// All settings in declaration order, so that `setting as usize` is an index into this array.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Replication,
         Self::MoveBytesPerSecond,
         Self::SplitBytes,
@@ -71,6 +78,8 @@ impl Setting {
         Self::SlowMs,
         Self::LeaderZone,
         Self::Leaders,
+        Self::CatchUpHours,
+        Self::CatchUpBytes,
     ];
 
     /// Returns the setting's name, which is also the name of the corresponding node flag if there is one.
@@ -87,6 +96,8 @@ impl Setting {
             Self::SlowMs => "slow-ms",
             Self::LeaderZone => "leader-zone",
             Self::Leaders => "leaders",
+            Self::CatchUpHours => "catch-up-hours",
+            Self::CatchUpBytes => "catch-up-bytes",
         }
     }
 
@@ -96,6 +107,7 @@ impl Setting {
         match self {
             Self::SlowMs => Level::SLOW_NODES,
             Self::LeaderZone | Self::Leaders => Level::LEADER_PLACEMENT,
+            Self::CatchUpHours | Self::CatchUpBytes => Level::CATCH_UPS,
             _ => Level::CLUSTER_SETTINGS,
         }
     }
@@ -106,14 +118,15 @@ impl Setting {
     pub fn nearest(self, value: u64) -> u64 {
         match self {
             Self::Replication => (value | 1).min(5),
-            Self::MoveBytesPerSecond | Self::SplitBytes if value == 0 => 0,
-            Self::MoveBytesPerSecond | Self::SplitBytes => value.max(MOVED_BYTES_MIN),
+            Self::MoveBytesPerSecond | Self::SplitBytes | Self::CatchUpBytes if value == 0 => 0,
+            Self::MoveBytesPerSecond | Self::SplitBytes | Self::CatchUpBytes => value.max(MOVED_BYTES_MIN),
             Self::ShardsPerNode => value.min(1_024),
             Self::RepairMinutes => value.clamp(1, 60),
             Self::RepairPaused => value.min(1),
             Self::LogLevel => value.min(LOG_LEVELS.len() as u64 - 1),
             Self::SlowMs => value.min(60_000),
             Self::LeaderZone => value,
+            Self::CatchUpHours => value.min(365 * 24),
             Self::Leaders => value.min(LEADER_MODES.len() as u64 - 1),
         }
     }

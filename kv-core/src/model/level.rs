@@ -12,7 +12,7 @@
 //! | 4 | command batches in format 4; WAL blocks in version 4; topic timers, with delays, fair retries, deduplication and ordering; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; operator-chosen leaders; checkpoint files in format 2, with compressed blocks |
 //! | 5 | command batches in format 5; WAL blocks in version 5; retries whose messages stay in their partition; expiry that locks and timers can't block; the messages for cuts, used by snapshots and point-in-time backups |
 //! | 6 | command batches in format 6; WAL blocks in version 6; read locks that several transactions share; increments with bounds, and rejections that name their increment; puts that keep a deadline fail on an absent key; reports of a split's advance copies |
-//! | 7 | WAL blocks in version 7, which may hold copies of entries from older segments; command batches in format 7; the deletion of expired tokens; increments with a TTL in transactions; steps that wait in lock queues; range locks; counter groups |
+//! | 7 | WAL blocks in version 7, which may hold copies of entries from older segments; command batches in format 7; the deletion of expired tokens; increments with a TTL in transactions; steps that wait in lock queues; range locks; counter groups; deletion rows, places in records, and all generations in split children |
 //!
 //! Invariant: nothing that requires a level is written or sent before the cluster has reached that level. From then on,
 //! a build with a lower level is rejected, since it could not read the entries it would receive.
@@ -144,6 +144,8 @@ impl Level {
     pub const RANGE_LOCKS: Self = Self(7);
     /// The first feature level at which cross-shard transactions can share the write lock on a counter.
     pub const COUNTER_GROUPS: Self = Self(7);
+    /// The first feature level at which a shard records its deletes, so that watches can catch up from its files.
+    pub const CATCH_UPS: Self = Self(7);
 
     /// The lowest feature level at which a cluster serves clients, and the lowest that a peer's build may have. It is
     /// the level of release 0.1.8.

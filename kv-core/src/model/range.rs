@@ -9,6 +9,9 @@ use crate::model::{
     types::{KEY_BYTES_MAX, Key},
 };
 
+/// The prefix of the keys in which the client library stores blobs.
+pub const BLOBS: &str = "blobs/";
+
 /// A half-open range of keys, including `from` and excluding `to`. The bounds don't have to be valid keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {

@@ -154,6 +154,9 @@ impl Node {
         self.levels.raise_cluster(&self.peers, replicas, cx);
         levels::raise_shards(view.level(), replicas);
         maintenance::trim_sessions(self.maintenance.sessions_memory_max(view.settings), replicas, view);
+        if self.setting_sync.is_current(replicas, cx) {
+            maintenance::trim_deletions(replicas, cx);
+        }
         self.lifecycle.report(replicas, view, cx.outputs);
         self.lifecycle.remove_replicas(replicas, cx);
     }

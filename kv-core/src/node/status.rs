@@ -111,7 +111,11 @@ impl Node {
         let NodeEnvironment { pressure, outbox, settings, .. } = &self.environment;
         NodeStatus {
             node: self.id(),
-            shards: self.replicas.iter().map(|replica| self.snapshot_sender.status_of(replica)).collect(),
+            shards: self
+                .replicas
+                .iter()
+                .map(|replica| self.snapshot_sender.status_of(replica, &self.environment))
+                .collect(),
             disk_full: pressure.is_disk_full(),
             is_short_of_headroom: pressure.disk.is_short_of_headroom(&self.environment.settings),
             usable_free_bytes: self.environment.usable_free_bytes(),
@@ -143,7 +147,7 @@ impl Node {
     /// Returns the current status of this node's replica of `shard`, or `None` if it has none.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
-        self.replicas.get(shard).map(|replica| self.snapshot_sender.status_of(replica))
+        self.replicas.get(shard).map(|replica| self.snapshot_sender.status_of(replica, &self.environment))
     }
 
     /// Returns the shards that were processed in the last event loop turn, in ascending order. The status of all other

@@ -29,6 +29,7 @@ mod expiry;
 pub(crate) mod machine;
 pub(crate) mod quiescence;
 pub(crate) mod requests;
+mod retention;
 
 mod status;
 

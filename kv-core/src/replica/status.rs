@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 
 use raft::StateRole;
 
-use super::{Replica, consensus::FollowerStatus, expiry, machine::Phase};
+use super::{Replica, consensus::FollowerStatus, expiry, machine::Phase, retention::Retention};
 use crate::{
     membership::planner::ShardSize,
     model::{
         configuration::Configuration,
         level::Level,
         shard_map::{Arc, CheckedMap, ReplicaPlace, Split},
-        types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
+        types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term, Time},
     },
-    state::ShardState,
+    state::{ShardState, record::deletions::Deletions},
     turn::{WriteClass, settings::Settings},
 };
 
@@ -80,6 +80,13 @@ pub struct ShardStatus {
     pub table_bytes: usize,
     /// The number of revisions that a watch can lag behind and still get its changes from this replica.
     pub history_revisions: u64,
+    /// For how many seconds back a watch can catch up, by the shard's clock. `None` for the meta shard, below level 7,
+    /// and while the state is loading.
+    pub catch_up_seconds: Option<u64>,
+    /// Whether the shard deletes so much that `catch-up-bytes` keeps it from covering `catch-up-hours`.
+    pub is_catch_up_cut_short: bool,
+    /// An upper bound on the size of the deletion rows that the shard keeps for catch-ups, in bytes.
+    pub deletion_bytes: u64,
     /// Size of the user data in the newest checkpoint, in bytes.
     pub data_bytes: u64,
     /// The log index of the newest durable checkpoint.
@@ -224,12 +231,16 @@ impl Replica {
 
 /// Status reporting and memory usage.
 impl Replica {
-    /// Returns the replica's current status.
-    pub(crate) fn status(&self) -> ShardStatus {
+    /// Returns the replica's status at the time `steady` on the node's steady clock.
+    pub(crate) fn status(&self, steady: Time, settings: &Settings) -> ShardStatus {
         let consensus = &self.consensus;
         let store = consensus.log();
         let state = self.state();
         let restore = state.map(|state| state.header().notes.restore);
+        let has_deletions = |state: &&ShardState| state.arc().is_some() && state.level() >= Level::CATCH_UPS;
+        let deletions = state.filter(has_deletions).map(|state| &state.header().deletions);
+        let now = self.machine.time_at(steady);
+        let retention = Retention::of(settings, self.size.bytes);
 
         ShardStatus {
             shard: self.shard(),
@@ -263,6 +274,9 @@ impl Replica {
             log_bytes: store.bytes(),
             table_bytes: self.table_bytes(),
             history_revisions: state.map_or(0, |state| self.machine.history.depth(state.revision())),
+            catch_up_seconds: deletions.map(|deletions| deletions.window_micros(now) / 1_000_000),
+            is_catch_up_cut_short: deletions.is_some_and(|deletions| retention.is_cut_short(deletions, now)),
+            deletion_bytes: deletions.map_or(0, Deletions::bytes),
             data_bytes: self.size.bytes,
             checkpoint: self.machine.checkpoint_index(),
             confirmed: self.confirmed_index(),

@@ -94,6 +94,8 @@ impl ShardState {
                     CommandOutcome::Trimmed
                 }
 
+                Command::TrimDeletions { horizon, is_off } => self.trim_deletions(*horizon, *is_off),
+
                 Command::Recover { level, last, bump } => self.recover(*level, *last, *bump),
                 Command::Note(note) => self.apply_note(note),
                 // Only the running restore may write to a closed shard. Late writes from a restore that has ended are
@@ -306,8 +308,16 @@ impl ShardState {
         if self.header.arc.is_none() {
             return CommandOutcome::WrongShardKind;
         }
-        self.header.level = self.header.level.max(level);
+        self.header.raise_level(level);
         CommandOutcome::LevelRaised
+    }
+
+    fn trim_deletions(&mut self, horizon: Revision, is_off: bool) -> CommandOutcome {
+        if self.header.arc.is_none() || self.header.level < Level::CATCH_UPS {
+            return CommandOutcome::WrongShardKind;
+        }
+        self.header.trim_deletions(horizon, is_off);
+        CommandOutcome::Trimmed
     }
 
     /// Adjusts the shard's state after a recovery from quorum loss. Bumps the revision, so that no revision issued by
@@ -333,6 +343,9 @@ impl ShardState {
             self.header.revision.0 += RECOVERY_BUMP;
             self.header.last_session.0 += RECOVERY_BUMP;
         }
+
+        // Watches may have seen changes that the lost replicas took with them.
+        self.header.forget_deletions();
 
         // The arc may have grown to include deadline rows that earlier searches skipped.
         self.deadlines = Deadlines::unknown(&self.header);

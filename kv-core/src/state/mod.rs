@@ -47,7 +47,12 @@ use self::{
     transactions::locks::Locks,
 };
 pub use self::{
-    entries::deadlines::TIME_RECORD_INTERVAL_MICROS_MAX, memtable::tables::Tree, record::token_state::TokenState,
+    entries::{
+        changed::{ChangedKeys, ChangedPage},
+        deadlines::TIME_RECORD_INTERVAL_MICROS_MAX,
+    },
+    memtable::tables::Tree,
+    record::token_state::TokenState,
     sessions::Session,
 };
 use crate::model::{

@@ -178,7 +178,7 @@ impl Pin {
             cost += old.as_ref().map_or(0, |old| old.entry.value.as_bytes().len());
 
             let deadline = writer::deadline_of(*lifetime, old.and_then(|old| old.deadline), self.time);
-            writer::store(&mut self.memtables, &lock.key, lock.revision, value, deadline);
+            writer::store(&mut self.memtables, &lock.key, lock.revision, lock.revision, value, deadline);
         } else {
             self.memtables.active.set(&entry_key(&lock.key), None);
         }

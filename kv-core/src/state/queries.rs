@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    ShardState,
+    ChangedKeys, ChangedPage, ShardState,
     entries::due::{DueKeys, ExpirySearch},
     entries::{pages, writer},
     memtable::tables::Tree,
@@ -222,6 +222,14 @@ impl ShardState {
         now: LogTime,
     ) -> Result<(Page, usize), StoreError> {
         pages::page(&self.memtables, tree, request, arc, now)
+    }
+
+    /// Reads the first page of the keys that changed after a revision. The memtables must be [sorted](Self::order).
+    ///
+    /// # Errors
+    /// Fails if the key index fails.
+    pub fn changed_page(&self, tree: &Tree<'_>, keys: &ChangedKeys<'_>) -> Result<ChangedPage, StoreError> {
+        keys.page(&self.memtables, tree)
     }
 
     /// Returns the child shard that now owns the hash ring `position`, if the position was split off from this shard

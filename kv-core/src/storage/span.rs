@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 
+use crate::model::types::Revision;
+
 /// An error from the key index. The index's contents can no longer be trusted, and it must be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the key index failed: {0}")]
@@ -26,6 +28,9 @@ pub struct Span<'a> {
     /// Whether the returned records may be slices of the read buffers. This saves two allocations per record, but each
     /// record then keeps its neighbours in memory.
     pub shares_buffers: bool,
+    /// If set, the scan may skip tombstones, and records whose place is at or below this revision. An older record of a
+    /// skipped key can then be returned instead.
+    pub changed_after: Option<Revision>,
 }
 
 impl Span<'_> {

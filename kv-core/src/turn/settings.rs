@@ -1,7 +1,11 @@
 //! A node's settings, with defaults that suit most deployments. Durations are in ticks of the logical clock unless
 //! stated otherwise.
 
-use crate::{model::level::Level, state::sessions::SessionBounds, storage::log::record::BLOCK_BYTES_MAX};
+use crate::{
+    model::{cluster_settings::CATCH_UP_HOURS_DEFAULT, level::Level},
+    state::sessions::SessionBounds,
+    storage::log::record::BLOCK_BYTES_MAX,
+};
 
 /// The default value of [`Settings::move_bytes_per_second`].
 pub(crate) const MOVE_BYTES_PER_SECOND_DEFAULT: u64 = 32 * 1024 * 1024;
@@ -112,6 +116,16 @@ pub struct Settings {
     /// Maximum size in bytes of the recent changes that the node retains for watches, across all shards. Most of this
     /// memory is shared with Raft log entries.
     pub watch_history_bytes: usize,
+    /// Number of hours for which a shard that this node leads keeps the names of deleted keys, unless the cluster
+    /// setting `catch-up-hours` is set.
+    #[doc(hidden)] // Only tests change it.
+    pub catch_up_hours: u64,
+    /// Length of one of those hours, in microseconds.
+    #[doc(hidden)] // Only tests change it.
+    pub catch_up_hour_micros: u64,
+    /// The value to use while the cluster setting `catch-up-bytes` is not set.
+    #[doc(hidden)] // Only tests change it.
+    pub catch_up_bytes: u64,
     /// The highest feature level that this build supports. Only simulations of older builds change the default.
     #[doc(hidden)] // Only tests change it.
     pub level: Level,
@@ -278,6 +292,9 @@ impl Default for Settings {
             shards_max: Level::NEWEST.shards_max(),
 
             watch_history_bytes: 64 * MIB,
+            catch_up_hours: CATCH_UP_HOURS_DEFAULT,
+            catch_up_hour_micros: 3_600_000_000,
+            catch_up_bytes: 0,
             level: Level::NEWEST,
         }
     }

@@ -198,9 +198,9 @@ impl CompactionThresholds {
 
         // A major compaction frees whatever the confirmed files hold beyond the live state. The dropped records of
         // split children don't count as obsolete: they don't grow, so they don't justify overriding a pin or throttling
-        // checkpoints.
-        let live = replica_files.confirmed_size().live_bytes;
+        // checkpoints. Deletion rows count as live until they are forgotten.
         let newest = deltas.last().unwrap_or(base);
+        let live = replica_files.confirmed_size().live_bytes.saturating_add(newest.deletion_bytes);
         let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
         let obsolete = bytes(confirmed).saturating_sub(live).saturating_sub(dropped);
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(MAJOR_COMPACTION_BYTES_MIN);

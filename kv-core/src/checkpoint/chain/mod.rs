@@ -46,6 +46,8 @@ pub(crate) struct ChainFile {
     /// the space that those records took in a base file.
     pub(crate) dropped_children: usize,
     pub(crate) dropped_bytes: u64,
+    /// An upper bound on the size of the deletion rows that a compaction up to this checkpoint keeps.
+    pub(crate) deletion_bytes: u64,
 }
 
 impl ChainFile {
@@ -59,6 +61,7 @@ impl ChainFile {
             size: None,
             dropped_children: footer.header.dropped.len(),
             dropped_bytes: StateSize::of_dropped(&footer.header.dropped).live_bytes,
+            deletion_bytes: footer.header.deletion_bytes(),
         }
     }
 }

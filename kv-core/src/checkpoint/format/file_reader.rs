@@ -16,7 +16,11 @@ use crate::{
         job::FileDescription,
         step::{CorruptFile, StepBudget},
     },
-    model::codec::{CodecError, Reader},
+    model::{
+        codec::{CodecError, Reader},
+        level::Level,
+    },
+    state::record::codec::place_of,
     storage::{
         disk::{DiskError, FileSource},
         file_tree::{
@@ -100,7 +104,9 @@ impl FileReader {
         let trailer = read_trailer(files, directory, name)?;
         let (based_on, state) = (trailer.footer.based_on.map(|(index, _)| index), trailer.footer.index());
         let index = plan.map(|plan| {
-            Box::new(IndexBuilder::new(plan, based_on, state, trailer.description.bytes, trailer.footer.records))
+            let builder = IndexBuilder::new(plan, based_on, state, trailer.description.bytes, trailer.footer.records);
+            let has_places = trailer.footer.footer.header.level >= Level::CATCH_UPS;
+            Box::new(if has_places { builder.with_places(place_of) } else { builder })
         });
 
         let mut reader = Self {

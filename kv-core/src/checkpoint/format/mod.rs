@@ -34,7 +34,7 @@ use crate::{
         types::{Digest, LogIndex},
     },
     state::record::{
-        Footer, SPACE_CHILD_SESSIONS, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_SESSIONS,
+        Footer, SPACE_CHILD_SESSIONS, SPACE_DEADLINES, SPACE_DELETIONS, SPACE_ENTRIES, SPACE_SESSIONS,
         codec::{decode_footer, encode_footer},
         is_resident,
     },
@@ -116,8 +116,10 @@ pub(crate) fn put_record(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
 
 pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>), CodecError> {
     let key = reader.bytes()?;
-    if !matches!(key.first(), Some(&(SPACE_DEADLINES | SPACE_ENTRIES | SPACE_SESSIONS | SPACE_CHILD_SESSIONS)))
-        && !is_resident(&key)
+    if !matches!(
+        key.first(),
+        Some(&(SPACE_DEADLINES | SPACE_ENTRIES | SPACE_SESSIONS | SPACE_CHILD_SESSIONS | SPACE_DELETIONS))
+    ) && !is_resident(&key)
     {
         return Err(CodecError("a key of a known space"));
     }

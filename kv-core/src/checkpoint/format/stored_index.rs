@@ -3,7 +3,7 @@
 //!
 //! | part | bytes |
 //! |---|---|
-//! | format | 2 if the file has compressed blocks, otherwise 1 |
+//! | format | 2 if the file has compressed blocks, otherwise 1; plus 2 if the index has places |
 //! | size | 0 if unknown, or 1 followed by the size of the user data and of all live records (varints) |
 //! | index | see `file_tree/index/codec.rs` |
 //! | checksum | xxh3-128 of all preceding bytes, XORed with the file's hash (16) |
@@ -20,12 +20,14 @@ use crate::{
         shard_map::DroppedChild,
         types::ReplicaId,
     },
-    state::record::data_bytes,
+    state::record::{data_bytes, is_deletion_row},
     storage::file_tree::{FileIndex, FileTrees},
 };
 
 const FORMAT_RAW: u8 = 1;
 const FORMAT_COMPRESSED: u8 = 2;
+/// What is added to the format of an index that has the highest place of each section.
+const FORMAT_PLACES: u8 = 2;
 /// Encoding overhead of a typical record in a file, in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 4;
 
@@ -35,7 +37,7 @@ pub(crate) struct StateSize {
     /// Total size of the users' keys and values in bytes, excluding internal records.
     pub(crate) data_bytes: u64,
     /// The size in bytes that the replica's live records would take in a single uncompressed file. Any space that the
-    /// actual files use beyond this is obsolete data, which a major compaction frees.
+    /// actual files use beyond this and the deletion rows is obsolete data, which a major compaction frees.
     pub(crate) live_bytes: u64,
 }
 
@@ -59,6 +61,9 @@ impl StateSize {
     }
 
     fn of_record(key: &[u8], value_bytes: usize) -> Self {
+        if is_deletion_row(key) {
+            return Self::default();
+        }
         let bytes = (key.len() + value_bytes) as u64;
         Self { data_bytes: data_bytes(key, value_bytes), live_bytes: bytes + RECORD_OVERHEAD_BYTES as u64 }
     }
@@ -100,7 +105,8 @@ impl StoredIndex {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(usize::try_from(self.index.memory_bytes()).unwrap_or(0));
-        put_u8(&mut out, if self.index.has_compressed_sections() { FORMAT_COMPRESSED } else { FORMAT_RAW });
+        let format = if self.index.has_compressed_sections() { FORMAT_COMPRESSED } else { FORMAT_RAW };
+        put_u8(&mut out, if self.index.has_places() { format + FORMAT_PLACES } else { format });
         put_option(&mut out, self.size, |out, size| {
             put_varint(out, size.data_bytes);
             put_varint(out, size.live_bytes);
@@ -120,13 +126,15 @@ impl StoredIndex {
         }
 
         let mut reader = Reader::new(bytes);
-        let format = reader.u8()?;
+        let first_byte = reader.u8()?;
+        let has_places = first_byte > FORMAT_COMPRESSED;
+        let format = if has_places { first_byte - FORMAT_PLACES } else { first_byte };
         if ![FORMAT_RAW, FORMAT_COMPRESSED].contains(&format) {
-            return Err(CodecError("a stored index of format 1 or 2"));
+            return Err(CodecError("a stored index of format 1 to 4"));
         }
         let size =
             reader.option(|reader| Ok(StateSize { data_bytes: reader.varint()?, live_bytes: reader.varint()? }))?;
-        let index = FileIndex::decode(&mut reader, format == FORMAT_COMPRESSED)?;
+        let index = FileIndex::decode(&mut reader, format == FORMAT_COMPRESSED, has_places)?;
         reader.finish()?;
         Ok(Self { file_hash, index, size })
     }

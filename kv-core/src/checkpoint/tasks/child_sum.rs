@@ -16,7 +16,7 @@ use crate::{
         shard_map::DroppedChild,
         types::{LogIndex, ReplicaId, ShardId},
     },
-    state::record::{data_bytes, digest::RecordSum, dropped::is_of_any},
+    state::record::{data_bytes, digest::RecordSum, dropped::is_of_any, is_deletion_row},
 };
 
 pub(crate) struct ChildSumTask {
@@ -79,7 +79,7 @@ impl ChildSumTask {
         let mut records = Vec::new();
         let is_end = reader.read(cx, step, &mut records)?;
         for (key, value) in &records {
-            if is_of_any(std::slice::from_ref(child), key) {
+            if is_of_any(std::slice::from_ref(child), key) && !is_deletion_row(key) {
                 sum.add(key, value);
                 child.records += 1;
                 child.bytes += (key.len() + value.len()) as u64;

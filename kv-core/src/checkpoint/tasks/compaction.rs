@@ -231,6 +231,13 @@ impl CompactionTask {
         let awaits_lookup = |record: &MergedRecord| record.may_be_short_lived && self.based_on.is_some();
         let ready = self.pending.iter().position(awaits_lookup).unwrap_or(self.pending.len());
         for MergedRecord { key, value, .. } in self.pending.drain(..ready) {
+            // The horizon is that of the newest input, so equal inputs give equal files. A row in an older file may
+            // reappear, but it has a lower place and is forgotten too.
+            if value.as_ref().is_some_and(|row| self.footer.header.is_forgotten(&key, row)) {
+                point!(ForgottenRowDropped);
+                continue;
+            }
+
             // A base needs no tombstones, since there are no older records to shadow.
             if value.is_some() || self.based_on.is_some() {
                 writer.push(&key, value.as_deref());

@@ -64,6 +64,7 @@ impl LeftoverTask {
             count_max,
             bytes_max: STEP_BYTES_MAX,
             shares_buffers: false,
+            changed_after: None,
         };
         let records = cx.store.scan(replica, &span).inspect_err(|error| {
             known.is_loaded = false;

@@ -392,6 +392,7 @@ impl LoadTask {
             count_max,
             bytes_max: STEP_BYTES_MAX,
             shares_buffers: false,
+            changed_after: None,
         };
         for (key, value) in cx.store.scan(self.request.replica, &span)? {
             budget.count(&key, Some(&value));

@@ -26,7 +26,7 @@ use crate::{
     },
     state::{
         memtable::{FrozenMemtable, RecordOffset},
-        record::{Footer, StateHeader, digest::RecordSum, dropped::is_of_any},
+        record::{Footer, StateHeader, digest::RecordSum, dropped::is_of_any, is_deletion_row},
     },
     storage::{
         disk::{DiskError, FileDisk, StoreError},
@@ -215,6 +215,12 @@ impl WriteTask {
             budget.count(key, value);
             *done += 1;
 
+            // A deletion row changes neither the digest nor the size, so the row that it replaces doesn't matter.
+            if is_deletion_row(key) {
+                changes.push(Change { key, value, new: None, old: None });
+                continue;
+            }
+
             let new = value.map(|value| hashed(sum, key, value));
             let old = self.hashes.as_mut().and_then(|hashes| hashes.replace(key, new));
             point!(OldRecordCached if old.is_some());
@@ -299,7 +305,8 @@ fn read_old_records(
     store: &dyn FileTrees,
     tree: ReplicaId,
 ) -> Result<(), StoreError> {
-    let mut missed: Vec<_> = changes.iter_mut().filter(|change| change.old.is_none()).collect();
+    let mut missed: Vec<_> =
+        changes.iter_mut().filter(|change| change.old.is_none() && !is_deletion_row(change.key)).collect();
     let keys: Vec<_> = missed.iter().map(|change| change.key).collect();
 
     // If values are large, the tree may return results for only the first few keys.

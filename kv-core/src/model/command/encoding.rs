@@ -42,6 +42,7 @@ const TAG_TRIM_SESSIONS: u8 = 18;
 const TAG_DROP: u8 = 19;
 const TAG_NOTE: u8 = 20;
 const TAG_RESTORE: u8 = 21;
+const TAG_TRIM_DELETIONS: u8 = 22;
 
 const FLAG_DELETE: u8 = 1;
 const FLAG_ABSENT: u8 = 2;
@@ -152,6 +153,7 @@ pub fn estimated_encoded_bytes(command: &Command) -> usize {
         | Command::RaiseLevel(_)
         | Command::BeginGeneration(_)
         | Command::TrimSessions(_)
+        | Command::TrimDeletions { .. }
         | Command::Recover { .. }
         | Command::Note(_)
         | Command::Settle(_)
@@ -208,6 +210,11 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
         Command::TrimSessions(bytes) => {
             put_u8(out, TAG_TRIM_SESSIONS);
             put_varint(out, *bytes);
+        }
+        Command::TrimDeletions { horizon, is_off } => {
+            put_u8(out, TAG_TRIM_DELETIONS);
+            put_varint(out, horizon.0);
+            put_u8(out, u8::from(*is_off));
         }
         Command::Recover { level, last, bump } => {
             put_u8(out, TAG_RECOVER);
@@ -339,6 +346,9 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
             Generation::of(reader.varint()?).map(Command::BeginGeneration).ok_or(CodecError("a generation above 0"))
         }
         TAG_TRIM_SESSIONS => Ok(Command::TrimSessions(reader.varint()?)),
+        TAG_TRIM_DELETIONS => {
+            Ok(Command::TrimDeletions { horizon: Revision(reader.varint()?), is_off: reader.bool()? })
+        }
         TAG_RECOVER => {
             let level = Level::decode(reader)?;
             let last = Position(reader.varint()?);

@@ -84,6 +84,13 @@ pub enum Command {
     BeginGeneration(Generation),
     /// Evicts the least recently used client sessions until the rest fit within the given memory limit, in bytes.
     TrimSessions(u64),
+    /// Closes the shard's open slice of deletion rows, and forgets old rows. Not valid in the meta shard.
+    TrimDeletions {
+        /// The place up to which deletes are forgotten. The shard's horizon never falls.
+        horizon: Revision,
+        /// Whether later deletes write no rows, because the retention is 0.
+        is_off: bool,
+    },
     /// The first command after a recovery from quorum loss. It raises the feature level, and bumps the revision counter
     /// far above any revision that the lost replicas may have issued. Not valid in the meta shard.
     Recover {
@@ -141,6 +148,7 @@ impl Command {
             Self::RaiseLevel(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
             Self::BeginGeneration(_) => Level::GENERATIONS,
             Self::TrimSessions(_) => Level::SESSION_TRIMMING,
+            Self::TrimDeletions { .. } => Level::CATCH_UPS,
             Self::Drop(_) => Level::DROPPED_CHILDREN,
             Self::Note(_) | Self::Restore(..) => Level::BACKUP_NOTES,
             Self::Cluster(command) => command.level(),
@@ -175,7 +183,7 @@ impl Command {
             Self::Write(write) => write.action.ttl().is_some(),
             Self::Transact(transaction) | Self::Restore(_, transaction) => transaction.needs_time(),
             Self::Step(step) => step.needs_time(),
-            Self::Expire(_) => true,
+            Self::Expire(_) | Self::TrimDeletions { .. } => true,
             _ => false,
         }
     }

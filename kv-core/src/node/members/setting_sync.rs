@@ -3,7 +3,8 @@
 //! A meta shard replica has the cluster settings in its state. The meta shard's leader also sends them in response to
 //! each node's disk usage report, once per second. A node without a meta shard replica therefore uses its local
 //! settings from startup until the first response. That can only affect its replica move rate, its logging and its
-//! detection of slow nodes, because the other settings are only used by the meta shard's leader.
+//! detection of slow nodes, because the other settings are only used by the meta shard's leader. The retention of deletion
+//! rows is the exception, so a node trims none until its settings are [current](SettingSync::is_current).
 
 use super::meta;
 use crate::{
@@ -13,7 +14,8 @@ use crate::{
         types::{META_SHARD, NodeId},
     },
     node::replicas::Replicas,
-    turn::{io::Output, message::PeerMessage, settings::Settings},
+    replica::Replica,
+    turn::{Context, io::Output, message::PeerMessage, settings::Settings},
 };
 
 /// A node's effective settings: the cluster-wide values, with the node's local values as a fallback.
@@ -32,6 +34,8 @@ impl SettingSync {
         own.set(Setting::ShardsPerNode, Some(settings.shards_per_node as u64));
         own.set(Setting::RepairMinutes, Some(REPAIR_MINUTES_DEFAULT.into()));
         own.set(Setting::SlowMs, Some(SLOW_MS_DEFAULT));
+        own.set(Setting::CatchUpHours, Some(settings.catch_up_hours));
+        own.set(Setting::CatchUpBytes, Some(settings.catch_up_bytes));
         Self { own, cluster: ClusterSettings::default() }
     }
 
@@ -70,6 +74,13 @@ impl SettingSync {
         }
     }
 
+    /// Returns whether the node has probably learned the cluster's settings since it started. The meta shard's leader
+    /// sends nothing if no setting was ever changed, so that wait ends after a minute.
+    pub(in crate::node) fn is_current(&self, replicas: &Replicas, cx: &Context<'_>) -> bool {
+        let has_waited = cx.steady.0 >= cx.settings.silence_ticks.saturating_mul(cx.settings.tick_micros);
+        has_waited || replicas.get(META_SHARD).map_or(self.cluster.version() > 0, Replica::has_caught_up)
+    }
+
     /// Sends the cluster settings to the node `to`, in response to its disk usage report.
     pub(crate) fn send_settings(&self, to: NodeId, outputs: &mut Vec<Output>) {
         if self.cluster.version() > 0 {
@@ -97,6 +108,8 @@ impl SettingSync {
             settings.move_bytes_per_second = self.value(Setting::MoveBytesPerSecond);
             settings.split_bytes = self.value(Setting::SplitBytes);
             settings.shards_per_node = self.value(Setting::ShardsPerNode) as usize;
+            settings.catch_up_hours = self.value(Setting::CatchUpHours);
+            settings.catch_up_bytes = self.value(Setting::CatchUpBytes);
         }
     }
 }

@@ -195,3 +195,11 @@ pub(crate) fn trim_sessions(bound: usize, replicas: &mut Replicas, view: NodeVie
         replicas.queue(shard, Command::TrimSessions(share as u64));
     }
 }
+
+/// Proposes the trims of deletion rows that are due in the shards that this node leads, including quiescent ones.
+pub(crate) fn trim_deletions(replicas: &mut Replicas, cx: &Context<'_>) {
+    let due: Vec<_> = replicas.iter().filter_map(|replica| Some((replica.shard(), replica.due_trim(cx)?))).collect();
+    for (shard, command) in due {
+        replicas.queue(shard, command);
+    }
+}

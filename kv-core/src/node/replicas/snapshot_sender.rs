@@ -21,6 +21,7 @@ use crate::{
         transfer::offers::index_of,
     },
     model::types::{LogIndex, NodeId, ReplicaId, ShardId},
+    node::environment::NodeEnvironment,
     replica::{Replica, ShardStatus},
     state::record::StateHeader,
     turn::{
@@ -404,8 +405,8 @@ impl SnapshotSender {
     }
 
     /// Returns a replica's status, including the progress of any snapshots that it is sending.
-    pub(crate) fn status_of(&self, replica: &Replica) -> ShardStatus {
-        let mut status = replica.status();
+    pub(in crate::node) fn status_of(&self, replica: &Replica, node: &NodeEnvironment) -> ShardStatus {
+        let mut status = replica.status(node.clock.steady(), &node.settings);
         for stream in self.streams.values().filter(|stream| stream.shard == status.shard) {
             if let Some(follower) = status.followers.iter_mut().find(|follower| follower.node == stream.to) {
                 follower.snapshot_bytes = stream.files.iter().map(|file| file.bytes).sum();

@@ -42,7 +42,7 @@ use self::{
 };
 use super::consensus::Consensus;
 use crate::{
-    model::types::{Digest, LogIndex, LogTime, NodeId, ReplicaId, ShardId},
+    model::types::{Digest, LogIndex, LogTime, NodeId, ReplicaId, ShardId, Time},
     state::{DueKeys, ShardState, Tree, pin::Pin, record::StateHeader},
     storage::{disk::StoreError, log::record::Install},
     turn::{Context, message::TimeReport},
@@ -280,7 +280,12 @@ impl Machine {
 impl Machine {
     /// Returns this replica's estimate of the shard's current time.
     pub(crate) fn time(&self, cx: &Context<'_>) -> LogTime {
-        self.clock.time(cx.steady)
+        self.time_at(cx.steady)
+    }
+
+    /// Returns this replica's estimate of the shard's time when the node's steady clock shows `steady`.
+    pub(crate) fn time_at(&self, steady: Time) -> LogTime {
+        self.clock.time(steady)
     }
 
     /// Returns the first batch of keys whose TTL has run out, according to the shard's clock.

@@ -10,10 +10,14 @@
 //! first key that has not been listed yet. Changes to keys from there onwards are omitted, because the listing will
 //! show their result. Only a few arcs are listed at a time, so that a token only contains a few keys.
 //!
+//! If a position has left the history, a watch that allows it *catches up*: it lists only the keys that changed after
+//! that position, including deleted ones. If it falls out of the history again meanwhile, it finishes that pass without
+//! live changes, and starts another. So a slow watch still receives every key, however fast the others change.
+//!
 //! After a restore, a shard reuses revision numbers. A position therefore also names the generation that assigned its
 //! revision, and a replica whose generations don't match doesn't have the history for it.
 //!
-//! Invariant: a position always means that every change up to it has been delivered.
+//! Invariant: a position always means that every change up to it has been delivered, or is covered by its catch-up.
 
 mod token;
 mod watcher;
@@ -22,7 +26,7 @@ use bytes::Bytes;
 
 pub use self::{
     token::WatchToken,
-    watcher::{FAILING_MICROS_MAX, News, Start, WatchCall, Watcher},
+    watcher::{FAILING_MICROS_MAX, News, Start, WatchCall, WatchOptions, Watcher},
 };
 use crate::model::{
     range::KeyRange,
@@ -53,6 +57,10 @@ pub struct ChangesRequest {
     pub unlisted: Option<Bytes>,
     /// Whether to return only keys, without their values.
     pub keys_only: bool,
+    /// Whether the replica may start or continue a catch-up if its history doesn't reach back to `after`.
+    pub catch_up: bool,
+    /// Set during a catch-up, whose listing only includes the keys that changed after this revision.
+    pub since: Option<Revision>,
 }
 
 /// One shard's response to a watch request, containing the changes to a range of keys.
@@ -70,7 +78,11 @@ pub struct Changes {
     pub generation: Option<Generation>,
     /// The change events, in ascending order of `Event::place`.
     pub changes: Vec<Event>,
-    /// The next page of the initial listing: entries that exist at `revision`, in ascending key order.
+    /// Set if `changes` is empty because the replica's history doesn't reach back to this revision. The watch must catch
+    /// up from it. Unless a catch-up is already in progress, `listed` is the first page of that catch-up.
+    pub missed_after: Option<Revision>,
+    /// The next page of the listing as of `revision`, in ascending key order. An initial listing has the existing
+    /// entries, and a catch-up has the latest change of each changed key.
     pub listed: Vec<Event>,
     /// The first key that has not been listed yet, or `None` if no listing is in progress.
     pub unlisted: Option<Bytes>,

@@ -18,6 +18,8 @@ const FORMAT: u8 = 1;
 /// The format version of watch tokens that include generation ids. These random ids let a shard detect that the token's
 /// revisions were lost when the cluster was restored from disk copies.
 const FORMAT_WITH_GENERATIONS: u8 = 2;
+/// The format version of watch tokens that are in the middle of a catch-up.
+const FORMAT_WITH_CATCH_UP: u8 = 3;
 /// Maximum number of hash ranges in a watch token. It is twice the maximum number of shards, because a token may also
 /// hold the ranges of shards that were merged during a recovery from quorum loss.
 const POSITIONS_MAX: usize = 2 * Level::NEWEST.shards_max();
@@ -32,6 +34,8 @@ pub struct WatchToken {
     pub(super) range: u32,
     /// Whether the initial listing is still in progress, meaning that `News::Synced` has not been delivered yet.
     pub(super) is_listing: bool,
+    /// Whether `News::CatchingUp` has been delivered without its `News::CaughtUp`. Never set together with `is_listing`.
+    pub(super) is_catching_up: bool,
     /// The watch's position in each hash ring arc. Never empty, and the arcs are adjacent and in ascending order.
     pub(super) positions: Vec<ArcPosition>,
 }
@@ -46,6 +50,10 @@ pub(super) struct ArcPosition {
     pub(super) after: Option<Revision>,
     pub(super) generation: Option<Generation>,
     pub(super) unlisted: Option<Bytes>,
+    /// Set during a catch-up. The keys from `unlisted` on have only been delivered up to this revision.
+    pub(super) since: Option<Revision>,
+    /// Set if a catch-up needs another pass. The keys before `unlisted` have only been delivered up to this revision.
+    pub(super) next_since: Option<Revision>,
 }
 
 impl WatchToken {
@@ -54,8 +62,50 @@ impl WatchToken {
     #[must_use]
     pub fn at(cluster: ClusterId, range: &KeyRange, after: Revision, unlisted: Option<Bytes>) -> Self {
         let is_listing = unlisted.is_some();
-        let place = ArcPosition { arc: range.arc(), shard: ShardId(0), after: Some(after), generation: None, unlisted };
-        Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, positions: vec![place] }
+        let place = ArcPosition {
+            arc: range.arc(),
+            shard: ShardId(0),
+            after: Some(after),
+            generation: None,
+            unlisted,
+            since: None,
+            next_since: None,
+        };
+        Self {
+            cluster: cluster_hash(cluster),
+            range: range_hash(range),
+            is_listing,
+            is_catching_up: false,
+            positions: vec![place],
+        }
+    }
+
+    /// Returns this token as it is during a catch-up from `since`, whose listing continues at the key `unlisted`. Used by
+    /// the client's in-memory store for tests.
+    #[must_use]
+    pub fn catching_up(mut self, since: Revision, unlisted: Bytes) -> Self {
+        self.is_catching_up = true;
+        self.positions[0].since = Some(since);
+        self.positions[0].unlisted = Some(unlisted);
+        self
+    }
+
+    /// Returns the revision from which the token's first hash range is catching up, if it is. Used by the client's
+    /// in-memory store for tests.
+    #[must_use]
+    pub fn first_since(&self) -> Option<Revision> {
+        self.positions[0].since
+    }
+
+    /// Returns whether the token is between the two markers of a catch-up.
+    #[must_use]
+    pub fn is_catching_up(&self) -> bool {
+        self.is_catching_up
+    }
+
+    /// Returns whether a catch-up has yet to deliver changed keys in any hash range.
+    pub(super) fn has_missed_changes(&self) -> bool {
+        self.positions.iter().any(|place| place.since.is_some())
     }
 
     /// Returns the watch's position in the token's first hash range: the last delivered revision, and the key at which
@@ -94,14 +144,22 @@ impl WatchToken {
     pub fn pass(&mut self, event: &Event) {
         let position = ring::position(event.key.as_bytes());
         let at = self.positions.partition_point(|place| place.arc.last < position);
+        // A catch-up lists its keys as puts and deletes. Live changes only come for the keys before its cursor.
+        let is_listed = |place: &ArcPosition| {
+            event.kind == EventKind::Exists
+                || (place.since.is_some() && place.unlisted.as_ref() <= Some(event.key.as_bytes()))
+        };
         match self.positions.get_mut(at) {
-            Some(place) if event.kind == EventKind::Exists => place.unlisted = Some(successor(event.key.as_bytes())),
+            Some(place) if is_listed(place) => place.unlisted = Some(successor(event.key.as_bytes())),
             Some(place) => place.after = Some(event.place),
             None => {}
         }
     }
 
     fn format(&self) -> u8 {
+        if self.is_catching_up {
+            return FORMAT_WITH_CATCH_UP;
+        }
         if self.positions.iter().any(|place| place.generation.is_some()) { FORMAT_WITH_GENERATIONS } else { FORMAT }
     }
 
@@ -116,16 +174,16 @@ impl WatchToken {
         put_varint(&mut out, self.positions[0].arc.first.0);
         put_varint(&mut out, self.positions.len() as u64);
 
-        for ArcPosition { arc, shard, after, generation, unlisted } in &self.positions {
+        for ArcPosition { arc, shard, after, generation, unlisted, since, next_since } in &self.positions {
             put_u64(&mut out, arc.last.0);
             put_varint(&mut out, shard.0);
-            put_u8(
-                &mut out,
-                u8::from(after.is_some()) | u8::from(unlisted.is_some()) << 1 | u8::from(generation.is_some()) << 2,
-            );
+            let flags =
+                [after.is_some(), unlisted.is_some(), generation.is_some(), since.is_some(), next_since.is_some()];
+            put_u8(&mut out, flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
             after.iter().for_each(|after| put_varint(&mut out, after.0));
             generation.iter().for_each(|generation| put_varint(&mut out, generation.0));
             unlisted.iter().for_each(|unlisted| put_bytes(&mut out, unlisted));
+            since.iter().chain(next_since).for_each(|revision| put_varint(&mut out, revision.0));
         }
 
         let checksum = hash(&out);
@@ -149,6 +207,7 @@ impl WatchToken {
         let cluster = reader.u32()?;
         let range = reader.u32()?;
         let is_listing = reader.bool()?;
+        let is_catching_up = format == FORMAT_WITH_CATCH_UP && !is_listing;
         let mut first = Some(reader.varint()?);
         let count = reader.count(10)?;
         if !(1..=POSITIONS_MAX).contains(&count) {
@@ -165,18 +224,29 @@ impl WatchToken {
             let generation =
                 if flags & 4 == 0 { None } else { Some(Generation::of(reader.varint()?).ok_or(NO_TOKEN)?) };
             let unlisted = if flags & 2 == 0 { None } else { Some(reader.bytes()?) };
-            if flags > 7 || arc.last < arc.first || unlisted.as_ref().is_some_and(|key| key.len() > KEY_BYTES_MAX + 1) {
+            let since = if flags & 8 == 0 { None } else { Some(Revision(reader.varint()?)) };
+            let next_since = if flags & 16 == 0 { None } else { Some(Revision(reader.varint()?)) };
+            let is_consistent = since.map_or(next_since.is_none(), |_| {
+                is_catching_up && unlisted.is_some() && since.max(next_since) <= after
+            });
+            if flags > 31
+                || !is_consistent
+                || arc.last < arc.first
+                || unlisted.as_ref().is_some_and(|key| key.len() > KEY_BYTES_MAX + 1)
+            {
                 return Err(NO_TOKEN);
             }
             first = arc.last.0.checked_add(1);
-            positions.push(ArcPosition { arc, shard, after, generation, unlisted });
+            positions.push(ArcPosition { arc, shard, after, generation, unlisted, since, next_since });
         }
 
         reader.finish()?;
 
         // The format version is determined by the content, so this comparison also rejects versions that this release
         // doesn't know.
-        Some(Self { cluster, range, is_listing, positions }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
+        Some(Self { cluster, range, is_listing, is_catching_up, positions })
+            .filter(|token| token.format() == format)
+            .ok_or(NO_TOKEN)
     }
 }
 

@@ -51,7 +51,7 @@ impl Deadlines {
     /// Creates cursors that make the next search for expired keys start at the beginning of the TTL index. Used when
     /// the earliest deadline is unknown, because the state was just loaded or the shard's hash range has grown.
     pub(crate) fn unknown(header: &StateHeader) -> Self {
-        // A shard's time is only set once it gets its first key with a TTL.
+        // A shard's time is only set once it gets its first key with a TTL, or trims its deletion rows.
         let may_have_rows = header.time > LogTime(0);
         Self {
             first_row: may_have_rows.then(|| RecordKey::from([SPACE_DEADLINES])),

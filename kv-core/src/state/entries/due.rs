@@ -297,6 +297,7 @@ impl ExpirySearch<'_> {
             count_max: share.count_max,
             bytes_max: usize::MAX,
             shares_buffers: false,
+            changed_after: None,
         };
         let walked = self.memtables.walk(self.tree, &span)?;
         share.budget = share.budget.saturating_sub(walked.cost);

@@ -2,6 +2,7 @@
 //!
 //! This module doesn't check sessions or locks. `state/apply.rs` decides whether a command may run.
 
+pub(super) mod changed;
 pub(super) mod computed;
 pub(super) mod deadlines;
 pub(super) mod due;

@@ -20,7 +20,7 @@ use crate::{
         },
         record::{
             SPACE_ENTRIES,
-            codec::{decode_record, value_in_record},
+            codec::{decode_record, peek_record},
         },
     },
     storage::disk::{Span, StoreError},
@@ -28,7 +28,7 @@ use crate::{
 
 /// Maximum work for one scan page, in bytes. The page ends at this limit even if it is empty. Tombstones and keys
 /// outside the requested hash range count towards the limit.
-const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
+pub(super) const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of records that a shard counts for one page of a count request.
 const COUNTED_RECORDS_MAX: usize = 4_096;
 
@@ -51,7 +51,15 @@ pub(crate) fn page(
 
     if let Some(grouping) = request.totals.as_ref().filter(|_| from < to) {
         let count_max = COUNTED_RECORDS_MAX;
-        let span = Span { from: &from, to: &to, reverse: false, count_max, bytes_max, shares_buffers: true };
+        let span = Span {
+            from: &from,
+            to: &to,
+            reverse: false,
+            count_max,
+            bytes_max,
+            shares_buffers: true,
+            changed_after: None,
+        };
         return totals(memtables, tree, &span, grouping, arc);
     }
 
@@ -61,7 +69,15 @@ pub(crate) fn page(
     let mut cost = 0;
     let mut count = count_max;
     while from < to {
-        let span = Span { from: &from, to: &to, reverse, count_max: count, bytes_max, shares_buffers: false };
+        let span = Span {
+            from: &from,
+            to: &to,
+            reverse,
+            count_max: count,
+            bytes_max,
+            shares_buffers: false,
+            changed_after: None,
+        };
         let mut records = Vec::new();
         let (mut last, walk_cost) = visit_entries(memtables, tree, &span, |record| records.extend(record.into_live()))?;
         cost += walk_cost;
@@ -123,8 +139,8 @@ fn totals(
         if let ([_space, key @ ..], Some(record)) = visited.get()
             && arc.contains(ring::position(key))
         {
-            match value_in_record(record) {
-                Some(value) => tally.count(key, value),
+            match peek_record(record) {
+                Some((_, value)) => tally.count(key, value),
                 None => is_corrupt = true,
             }
         }

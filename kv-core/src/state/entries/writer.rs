@@ -15,7 +15,8 @@ use crate::{
         memtable::tables::{Memtables, Tree},
         record::{
             StateHeader,
-            codec::{StoredEntry, decode_record, entry_key, record_head},
+            codec::{StoredEntry, decode_record, deletion_key, entry_key, record_head},
+            deletions::DeletionRow,
         },
         sessions::CachedOutcome,
     },
@@ -52,12 +53,13 @@ pub(crate) fn store(
     memtables: &mut Memtables,
     key: &Key,
     revision: Revision,
+    place: Revision,
     value: &Value,
     deadline: Option<LogTime>,
 ) {
     let key = entry_key(key);
     memtables.gaps.get_mut().cut(&key);
-    memtables.active.set_joined(&key, Some([&record_head(revision, deadline), value.as_bytes()]));
+    memtables.active.set_joined(&key, Some([&record_head(revision, place, deadline), value.as_bytes()]));
 }
 
 /// Returns a key's deadline after a put with the given `lifetime`. `held` is the key's previous deadline.
@@ -127,8 +129,8 @@ impl Writer<'_> {
             (Action::Delete, _) => self.delete(key, old.as_ref()),
             (Action::Renew(_) | Action::Persist, None) => return Ok(CachedOutcome::Conflict { current }),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
-                // Only the deadline changes, so the key keeps its revision.
-                store(self.memtables, key, current, &old.entry.value, deadline);
+                // Only the deadline changes, so the key keeps its revision and its place.
+                store(self.memtables, key, current, old.place, &old.entry.value, deadline);
                 self.deadlines.move_row(self.memtables, key, held, deadline);
                 current
             }
@@ -277,7 +279,7 @@ impl Writer<'_> {
         // Remove the row even if the key is kept. A put may have left the row behind, and it would otherwise be due
         // forever.
         self.deadlines.move_row(self.memtables, key, Some(deadline), None);
-        Ok(old.map(|old| (self.delete(key, Some(&old)), old.entry)))
+        Ok(old.map(|old| (self.remove(key, &old, self.header.revision.next(), true), old.entry)))
     }
 
     /// Performs a committed transaction's write to a key that it had locked. The write is a put, or a delete if `put`
@@ -291,18 +293,21 @@ impl Writer<'_> {
         let is_blind = matches!(put, Some((_, Lifetime::Forever)));
         let old = if is_blind { None } else { self.read(&key)? };
         let Some((value, lifetime)) = put else {
-            let place = self.delete(&key, old.as_ref());
-            return Ok(old.map(|_| Change { key, value: None, revision, place }));
+            let place = old.map(|old| self.remove(&key, &old, revision, false));
+            return Ok(place.map(|place| Change { key, value: None, revision, place }));
         };
+
+        // The client received the lock's revision, but watches may already be past it. Assign a new revision as the
+        // change's position in the watch stream.
+        let place = self.header.next_revision();
+        let stored_place = if self.header.level >= Level::CATCH_UPS { place } else { revision };
 
         let held = old.and_then(|old| old.deadline);
         let deadline = deadline_of(lifetime, held, self.header.time);
-        store(self.memtables, &key, revision, &value, deadline);
+        store(self.memtables, &key, revision, stored_place, &value, deadline);
         self.deadlines.move_row(self.memtables, &key, held, deadline);
         *self.read_bytes += value.as_bytes().len();
-        // The client received the lock's revision, but watches may already be past it. Assign a new revision as the
-        // change's position in the watch stream.
-        Ok(Some(Change { key, value: Some(value), revision, place: self.header.next_revision() }))
+        Ok(Some(Change { key, value: Some(value), revision, place }))
     }
 
     /// Writes a key at the next revision, and returns that revision. `held` is the key's previous deadline, if known.
@@ -315,7 +320,7 @@ impl Writer<'_> {
         deadline: Option<LogTime>,
     ) -> Revision {
         let revision = self.header.next_revision();
-        store(self.memtables, key, revision, value, deadline);
+        store(self.memtables, key, revision, revision, value, deadline);
         if held != deadline {
             self.deadlines.move_row(self.memtables, key, held, deadline);
         }
@@ -324,10 +329,21 @@ impl Writer<'_> {
 
     /// Deletes a key at the next revision, and returns that revision. Returns 0 if the key is absent.
     pub(super) fn delete(&mut self, key: &Key, old: Option<&StoredEntry>) -> Revision {
-        let Some(old) = old else { return Revision(0) };
+        old.map_or(Revision(0), |old| self.remove(key, old, self.header.revision.next(), false))
+    }
+
+    /// Deletes an existing key and writes its deletion row. Returns the place of the change, which is the next revision.
+    /// The delete's own `revision` is lower if it was assigned to a lock.
+    fn remove(&mut self, key: &Key, old: &StoredEntry, revision: Revision, is_expiry: bool) -> Revision {
         self.memtables.active.set(&entry_key(key), None);
         self.deadlines.move_row(self.memtables, key, old.deadline, None);
-        self.header.next_revision()
+
+        let place = self.header.next_revision();
+        let row = DeletionRow { place, revision, is_expiry }.encode();
+        if self.header.level >= Level::CATCH_UPS && self.header.deletions.record(key, place, row.len()) {
+            self.memtables.active.set(&deletion_key(key), Some(&row));
+        }
+        place
     }
 }
 

@@ -165,7 +165,7 @@ mod tests {
             while !order.is_complete(&table) {
                 prop_assert!(order.step(&table, run_records_max) <= run_records_max);
             }
-            let span = Span { from: &[from], to: &[to], reverse, count_max: 1, bytes_max: 1, shares_buffers: false };
+            let span = Span { from: &[from], to: &[to], reverse, count_max: 1, bytes_max: 1, shares_buffers: false, changed_after: None };
             let mut keys = MergedKeys::new([(&table, &order)].into_iter(), &span);
             let mut found = Vec::new();
             while let Some((table, offset)) = keys.pop() {

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{
+    deletions::Deletions,
     generations::GENERATIONS_MAX,
     header::{DROPPED_MAX, Footer, SplitChild, StateHeader, TERMS_MAX},
     keys::{
-        RecordKey, SPACE_ADDITIONAL_LOCKS, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES,
-        SPACE_NODES, SPACE_SESSIONS,
+        RecordKey, SPACE_ADDITIONAL_LOCKS, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_DELETIONS,
+        SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS,
     },
 };
 use crate::model::{
@@ -41,14 +42,25 @@ const HEADER_WITH_NOTES: u8 = 0x80;
 /// Returns the record key under which a user key's entry is stored.
 #[must_use]
 pub fn entry_key(key: &Key) -> RecordKey {
+    key_in(SPACE_ENTRIES, key)
+}
+
+/// Returns the record key of the row that records a user key's last delete.
+#[must_use]
+pub fn deletion_key(key: &Key) -> RecordKey {
+    key_in(SPACE_DELETIONS, key)
+}
+
+#[inline]
+fn key_in(space: u8, key: &Key) -> RecordKey {
     let name = key.as_bytes();
-    let mut short = [SPACE_ENTRIES; 24];
+    let mut short = [space; 24];
     match short.get_mut(1..=name.len()) {
         Some(rest) => {
             rest.copy_from_slice(name);
             first_bytes(short, 1 + name.len())
         }
-        None => RecordKey::from([&[SPACE_ENTRIES], &name[..]].concat()),
+        None => RecordKey::from([&[space], &name[..]].concat()),
     }
 }
 
@@ -146,6 +158,9 @@ pub struct StoredEntry {
     pub entry: Entry,
     /// The time at which the key expires, on the shard's replicated clock, or `None` if it never expires.
     pub deadline: Option<LogTime>,
+    /// The shard's revision after the write was applied. It is above the entry's revision only for the write of a
+    /// cross-shard transaction, from level 7 on.
+    pub place: Revision,
 }
 
 impl StoredEntry {
@@ -156,24 +171,25 @@ impl StoredEntry {
         self.deadline.map(|deadline| deadline.0.saturating_sub(now.0).div_ceil(1_000))
     }
 
-    /// Encodes the deadline, revision and value as a record value.
+    /// Encodes the place, deadline, revision and value as a record value.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        [&record_head(self.entry.revision, self.deadline)[..], self.entry.value.as_bytes()].concat().into()
+        [&record_head(self.entry.revision, self.place, self.deadline)[..], self.entry.value.as_bytes()].concat().into()
     }
 }
 
 /// Encodes the revision and value of a key that has no expiry deadline as a record value.
 #[must_use]
 pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
-    [&record_head(revision, None)[..], value.as_bytes()].concat().into()
+    [&record_head(revision, revision, None)[..], value.as_bytes()].concat().into()
 }
 
 /// Encodes the prefix that precedes the user value in a record. For a key with a deadline, this is a zero byte, the
 /// deadline and the revision. For any other key, it is just the revision. The two forms can't be confused, because an
-/// encoded revision never starts with a zero byte.
+/// encoded revision never starts with a zero byte. If `place` is above `revision`, two zero bytes and their difference
+/// come first. That can't be confused with a deadline either, which is never 0.
 #[inline]
-pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<u8, 24> {
+pub(crate) fn record_head(revision: Revision, place: Revision, deadline: Option<LogTime>) -> SmallVec<u8, 24> {
     /// A fixed-size buffer for a record's prefix, with the number of bytes used. It avoids pushing single bytes onto a
     /// `SmallVec`, which is slow and would happen on every write.
     struct Head([u8; 24], usize);
@@ -192,7 +208,14 @@ pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> Smal
         put_varint(&mut head, deadline.0);
     }
     put_varint(&mut head, revision.0);
-    first_bytes(head.0, head.1)
+    if place <= revision {
+        return first_bytes(head.0, head.1);
+    }
+
+    let mut placed = SmallVec::from([0, 0]);
+    put_varint(&mut placed, place.0 - revision.0);
+    placed.extend_from_slice_copy(&head.0[..head.1]);
+    placed
 }
 
 /// Decodes a record written by [`StoredEntry::encode`]. The returned value shares the input buffer.
@@ -202,24 +225,55 @@ pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> Smal
 #[inline]
 pub fn decode_record(bytes: Bytes) -> Result<StoredEntry, CodecError> {
     if bytes.first() != Some(&0) {
-        return Ok(StoredEntry { entry: decode_entry(bytes)?, deadline: None });
+        let entry = decode_entry(bytes)?;
+        return Ok(StoredEntry { place: entry.revision, entry, deadline: None });
     }
-    let mut reader = Reader::new(bytes);
-    let deadline = reader.u8().and_then(|_| reader.varint())?;
-    Ok(StoredEntry { entry: decode_entry(reader.rest())?, deadline: Some(LogTime(deadline)) })
+
+    let is_placed = bytes.get(1) == Some(&0);
+    let mut reader = Reader::at(bytes, if is_placed { 2 } else { 0 });
+    let distance = if is_placed { reader.varint()? } else { 0 };
+    let mut rest = reader.rest();
+    let mut deadline = None;
+    if rest.first() == Some(&0) {
+        let mut reader = Reader::at(rest, 1);
+        deadline = Some(LogTime(reader.varint()?));
+        rest = reader.rest();
+    }
+
+    let entry = decode_entry(rest)?;
+    let is_canonical = is_placed == (distance > 0) && deadline != Some(LogTime(0));
+    let place = entry.revision.0.checked_add(distance).filter(|_| is_canonical);
+    Ok(StoredEntry { place: Revision(place.ok_or(CodecError("a place and a deadline above 0"))?), entry, deadline })
 }
 
-/// Returns the user value in an encoded record, like [`decode_record`], but skips the deadline and revision without
-/// decoding them. Returns `None` if one of those varints is unterminated.
+/// Returns the place and the user value of an encoded record, like [`decode_record`], but without checking them or
+/// counting references. Returns `None` if a varint is unterminated.
 #[inline]
-pub(crate) fn value_in_record(record: &[u8]) -> Option<&[u8]> {
-    fn skip_varint(bytes: &[u8]) -> Option<&[u8]> {
-        Some(&bytes[bytes.iter().position(|byte| byte & 0x80 == 0)? + 1..])
-    }
-    match record {
-        [0, timed @ ..] => skip_varint(skip_varint(timed)?),
-        _ => skip_varint(record),
-    }
+pub(crate) fn peek_record(record: &[u8]) -> Option<(Revision, &[u8])> {
+    let (distance, rest) = if let [0, 0, placed @ ..] = record { peek_varint(placed)? } else { (0, record) };
+    let rest = if let [0, timed @ ..] = rest { peek_varint(timed)?.1 } else { rest };
+    let (revision, value) = peek_varint(rest)?;
+    Some((Revision(revision.saturating_add(distance)), value))
+}
+
+/// Returns the varint at the start of `bytes`, and the bytes after it.
+#[inline]
+fn peek_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (varint, rest) = bytes.split_at(bytes.iter().position(|byte| byte & 0x80 == 0)? + 1);
+    Some((varint.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)), rest))
+}
+
+/// Returns the place of the change that an entry or a deletion row records, and 0 for any other record. A corrupt record
+/// gets the highest place, so that a catch-up reads it and reports the corruption.
+#[inline]
+#[must_use]
+pub fn place_of(key: &[u8], record: &[u8]) -> Revision {
+    let place = match key.first() {
+        Some(&SPACE_ENTRIES) => peek_record(record).map(|(place, _)| place),
+        Some(&SPACE_DELETIONS) => peek_varint(record).map(|(place, _)| Revision(place)),
+        _ => Some(Revision(0)),
+    };
+    place.unwrap_or(Revision(u64::MAX))
 }
 
 /// Decodes a record written by [`encode_entry`]. The returned value shares the input buffer.
@@ -295,18 +349,32 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
     }
 
     if header.level >= Level::GENERATIONS {
-        put_list(out, &header.generations, |out, (generation, begins_after)| {
-            put_varint(out, generation.0);
-            put_varint(out, begins_after.0);
-        });
-        header.offshoots.iter().for_each(|split_child| put_varint(out, Generation::number(split_child.generation)));
+        encode_generations(&header.generations, out);
+        for split_child in &header.offshoots {
+            put_varint(out, Generation::number(split_child.generations.last().map(|(newest, _)| *newest)));
+        }
         put_list(out, &header.dropped, |out, child| child.encode(out));
+    }
+
+    if header.level >= Level::CATCH_UPS {
+        header.deletions.encode(out);
+        for split_child in header.offshoots.iter().filter(|split_child| split_child.level >= Level::CATCH_UPS) {
+            encode_generations(&split_child.generations, out);
+            split_child.deletions.encode(out);
+        }
     }
 
     if has_notes {
         header.notes.encode(out);
         header.offshoots.iter().for_each(|split_child| split_child.restore.encode(out));
     }
+}
+
+fn encode_generations(generations: &[(Generation, Revision)], out: &mut Vec<u8>) {
+    put_list(out, generations, |out, (generation, begins_after)| {
+        put_varint(out, generation.0);
+        put_varint(out, begins_after.0);
+    });
 }
 
 fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
@@ -354,6 +422,8 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     let generations =
         if level >= Level::GENERATIONS { decode_generations(reader, &mut split_children)? } else { Vec::new() };
     let dropped = if level >= Level::DROPPED_CHILDREN { decode_dropped(reader)? } else { Vec::new() };
+    let deletions =
+        if level >= Level::CATCH_UPS { decode_deletions(reader, &mut split_children)? } else { Deletions::default() };
     let notes = if has_notes { decode_notes(reader, level, &mut split_children)? } else { BackupNotes::default() };
 
     Ok(StateHeader {
@@ -372,7 +442,23 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         generations,
         dropped,
         notes,
+        deletions,
     })
+}
+
+/// Decodes a shard's deletion horizon and slices from its state header. Also fills in those of each child shard in
+/// `split_children`, and all of the generations that the child inherits.
+fn decode_deletions(reader: &mut Reader, split_children: &mut [SplitChild]) -> Result<Deletions, CodecError> {
+    let deletions = Deletions::decode(reader)?;
+    for split_child in split_children.iter_mut().filter(|split_child| split_child.level >= Level::CATCH_UPS) {
+        let generations = decode_generations(reader, &mut [])?;
+        if generations.last().map(|(newest, _)| newest) != split_child.generations.last().map(|(newest, _)| newest) {
+            return Err(CodecError("generations that end with the child's newest"));
+        }
+        split_child.generations = generations;
+        split_child.deletions = Deletions::decode(reader)?;
+    }
+    Ok(deletions)
 }
 
 /// Decodes a shard's backup and restore status from its state header. Also fills in the restore status of each child
@@ -411,7 +497,7 @@ fn decode_generations(
         generations.push((generation, Revision(reader.varint()?)));
     }
     for split_child in split_children {
-        split_child.generation = Generation::of(reader.varint()?);
+        split_child.generations = SplitChild::only(Generation::of(reader.varint()?));
     }
     Ok(generations)
 }
@@ -449,7 +535,8 @@ impl SplitChild {
             revision,
             level: Level::decode(reader)?,
             time: LogTime(0),
-            generation: None,
+            generations: Vec::new(),
+            deletions: Deletions::default(),
             restore: Restore::default(),
         })
     }

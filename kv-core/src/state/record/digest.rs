@@ -9,6 +9,8 @@
 //! digests at a checkpoint mark therefore only verifies what was written since the previous checkpoint. Corruption of
 //! older records is detected by the scrub, and when a state is loaded.
 //!
+//! [Deletion rows](super::deletions) are left out, because each replica drops them at its own pace.
+//!
 //! Only the newest Raft configuration in the header is included, because the start of that list depends on how far each
 //! replica has truncated its own Raft log.
 //!
@@ -25,7 +27,7 @@ use crate::{
         shard_map::DroppedChild,
         types::Digest,
     },
-    state::record::{StateHeader, codec::encode_header_for_digest},
+    state::record::{StateHeader, codec::encode_header_for_digest, is_deletion_row},
 };
 
 /// Hash seed for the state header, which keeps the header's hash distinct from record hashes.
@@ -85,6 +87,10 @@ impl RecordSum {
 
     /// Computes the hash that a record contributes to the shard's state digest.
     pub(crate) fn record_hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
+        if is_deletion_row(key) {
+            return 0;
+        }
+
         self.buffer.clear();
         put_bytes(&mut self.buffer, key);
         if value.len() < LARGE_VALUE_BYTES {

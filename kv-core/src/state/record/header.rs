@@ -1,5 +1,6 @@
 //! The state header: the part of a shard's state that is not stored in records.
 
+use super::deletions::Deletions;
 use crate::{
     model::{
         backup::{BackupNotes, Restore},
@@ -53,6 +54,8 @@ pub struct StateHeader {
     pub dropped: Vec<DroppedChild>,
     /// The time of the last backup and the status of the last restore.
     pub notes: BackupNotes,
+    /// Which deletes the shard still has rows for.
+    pub deletions: Deletions,
 }
 
 impl StateHeader {
@@ -129,9 +132,11 @@ pub struct SplitChild {
     pub level: Level,
     /// The time of the split, on the parent shard's replicated clock.
     pub time: LogTime,
-    /// The generation (period of the parent shard's history) that contains the parent's last revision before the split.
-    /// The child shard inherits it, so that watches on the parent can resume on the child.
-    pub generation: Option<Generation>,
+    /// The generations (periods of the parent shard's history) that the child shard inherits, so that watches on the
+    /// parent can resume on the child. Below level 7, this is only the generation of the parent's last revision.
+    pub generations: Vec<(Generation, Revision)>,
+    /// The parent shard's deletion horizon and slices, as of the split.
+    pub deletions: Deletions,
     /// The status of the parent shard's last restore from a backup, as of the split.
     pub restore: Restore,
 }

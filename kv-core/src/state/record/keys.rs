@@ -5,7 +5,7 @@
 //! | first byte | rest of the key | value | lifetime |
 //! |---|---|---|---|
 //! | `d` | deadline (8 bytes, big-endian), user key | empty | until the key expires or its deadline changes |
-//! | `k` | user key | if the key expires, a zero byte and the deadline (varint); then the revision (varint) and the user value (the rest) | until deleted |
+//! | `k` | user key | from level 7 on, if the change's place is above its revision, two zero bytes and the difference (varint); if the key expires, a zero byte and the deadline (varint); then the revision (varint) and the user value (the rest) | until deleted |
 //! | `l` | user key | a cross-shard transaction's lock: see [`locks`](crate::state::transactions::locks) | until the lock is released |
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
 //! | `m` | kind (1 byte), id (8 bytes, big-endian) | see [`meta`](crate::state::meta) | meta shard only, from level 2 on |
@@ -13,6 +13,7 @@
 //! | `r` | lock's revision (8 bytes, big-endian), user key | a read lock that was granted while the key had an `l` record, from level 6 on; or a member of a counter group, from level 7 on | until the lock is released |
 //! | `s` | session id (8 bytes, big-endian) | the session and its cached outcomes | until evicted |
 //! | `t` | split child's id, session id (8 bytes each, big-endian) | the session as of the split | until the child serves independently |
+//! | `x` | user key | the key's last delete, from level 7 on: see [`deletions`](super::deletions) | until a compaction after it is forgotten |
 
 use smallvec::SmallVec;
 
@@ -37,6 +38,16 @@ pub const SPACE_SESSIONS: u8 = b's';
 /// The child renames these copies to ordinary session keys. This byte sorts after `SPACE_SESSIONS`, so the child's
 /// records are still in order after the renaming.
 pub const SPACE_CHILD_SESSIONS: u8 = b't';
+/// First byte of the record keys of deletion rows, from which watches catch up on deletes.
+pub const SPACE_DELETIONS: u8 = b'x';
+
+/// Returns whether the record with this key is a deletion row. Such rows count towards neither the digest nor the size
+/// of a state.
+#[inline]
+#[must_use]
+pub fn is_deletion_row(key: &[u8]) -> bool {
+    key.first() == Some(&SPACE_DELETIONS)
+}
 
 /// Returns whether the record with this key is always kept in memory: a lock, a commit list entry or cluster metadata.
 /// Sessions are also kept in memory, but are handled separately.

@@ -24,8 +24,8 @@ use super::{
     codec::{deadline_of_key, parse_additional_lock_key, parse_commit_list_key, session_key},
     header::{SESSION_BITS, SplitChild, StateHeader},
     keys::{
-        RecordKey, SPACE_ADDITIONAL_LOCKS, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES,
-        SPACE_LOCKS,
+        RecordKey, SPACE_ADDITIONAL_LOCKS, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_DELETIONS,
+        SPACE_ENTRIES, SPACE_LOCKS, is_deletion_row,
     },
 };
 use crate::{
@@ -33,9 +33,10 @@ use crate::{
     model::{
         backup::BackupNotes,
         configuration::Configuration,
+        level::Level,
         ring,
         shard_map::{Arc, ShardRow, Split},
-        types::{LogIndex, Position, Revision, SessionId, ShardId},
+        types::{Generation, LogIndex, Position, Revision, SessionId, ShardId},
     },
 };
 
@@ -45,7 +46,11 @@ impl SplitChild {
     #[must_use]
     pub fn of(split: &Split, last: Position, header: &StateHeader) -> Self {
         let StateHeader { index, term, revision, level, time, .. } = *header;
-        let generation = header.generation_of(revision);
+        let generations = if level >= Level::CATCH_UPS {
+            header.generations.iter().copied().filter(|(_, begins_after)| *begins_after < revision).collect()
+        } else {
+            Self::only(header.generation_of(revision))
+        };
         Self {
             split: split.clone(),
             last,
@@ -54,9 +59,15 @@ impl SplitChild {
             revision,
             level,
             time,
-            generation,
+            generations,
+            deletions: header.deletions.clone(),
             restore: header.notes.restore,
         }
+    }
+
+    /// Returns the generations of a child shard that inherits at most one.
+    pub(super) fn only(generation: Option<Generation>) -> Vec<(Generation, Revision)> {
+        generation.map(|generation| (generation, Revision(0))).into_iter().collect()
     }
 
     /// Returns the child's shard id.
@@ -99,7 +110,8 @@ impl SplitChild {
             configurations: vec![(self.index, self.configuration())],
             level: self.level,
             time: self.time,
-            generations: self.generation.map(|generation| (generation, Revision(0))).into_iter().collect(),
+            generations: self.generations.clone(),
+            deletions: self.deletions.clone(),
             notes: BackupNotes { backup_seconds: 0, restore: self.restore },
             ..StateHeader::default()
         }
@@ -125,7 +137,7 @@ impl SplitChild {
 /// Returns `None` for records that have no position, such as sessions.
 pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
-        (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
+        (&(SPACE_ENTRIES | SPACE_LOCKS | SPACE_DELETIONS), name) => Some(ring::position(name)),
         (&SPACE_ADDITIONAL_LOCKS, _) => Some(ring::position(parse_additional_lock_key(key)?.1)),
         (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),
         (&SPACE_COMMIT_LIST, _) => Some(parse_commit_list_key(key)?.0),
@@ -142,7 +154,9 @@ impl StateHeader {
         let is_foreign =
             key.first() == Some(&SPACE_CHILD_SESSIONS) || position_of(key).is_some_and(|at| !arc.contains(at));
         // Records of a child that is not settled yet must stay, because a node may still need to copy them.
+        // Deletion rows are left to compactions.
         is_foreign
+            && !is_deletion_row(key)
             && !self.is_dropped(key)
             && self.offshoots.iter().all(|split_child| split_child.own_key(key).is_none())
     }
@@ -183,10 +197,7 @@ impl StateHeader {
 mod tests {
     use super::*;
     use crate::{
-        model::{
-            level::Level,
-            types::{Epoch, Key, LogTime, NodeId, ReplicaId, Term},
-        },
+        model::types::{Epoch, Key, LogTime, NodeId, ReplicaId, Term},
         state::record::codec::{child_session_key, entry_key},
     };
 
@@ -204,7 +215,8 @@ mod tests {
             revision: Revision(3),
             level: Level::MEMBERS,
             time: LogTime(0),
-            generation: None,
+            generations: Vec::new(),
+            deletions: Default::default(),
         };
         let arc = Some(Arc { first: Position(0), last: Position(half.0 - 1) });
         let header = StateHeader { arc, offshoots: vec![split_child.clone()], ..StateHeader::default() };

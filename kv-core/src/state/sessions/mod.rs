@@ -97,6 +97,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         | Command::Time(_)
         | Command::Expire(_)
         | Command::RaiseLevel(_)
+        | Command::TrimDeletions { .. }
         | Command::BeginGeneration(_)
         | Command::Recover { .. }
         | Command::Note(_)

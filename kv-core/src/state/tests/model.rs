@@ -23,7 +23,7 @@ impl Model {
             }
             Command::DescribeNode(_) | Command::Cluster(_) => return CommandOutcome::WrongShardKind,
             Command::RaiseLevel(_) | Command::BeginGeneration(_) => return CommandOutcome::LevelRaised,
-            Command::TrimSessions(_) => return CommandOutcome::Trimmed,
+            Command::TrimSessions(_) | Command::TrimDeletions { .. } => return CommandOutcome::Trimmed,
             Command::Note(_) | Command::Restore(..) => return CommandOutcome::WrongShardKind,
             Command::Recover { .. } => return CommandOutcome::Recovered,
             Command::Mark => return CommandOutcome::Marked,

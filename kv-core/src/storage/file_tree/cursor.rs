@@ -32,7 +32,7 @@ pub(super) struct Cursor<'a, F, E> {
     remaining: Vec<Record>,
     /// Number of record bytes that the cursor has read so far, after decompression.
     pub(super) read_bytes: usize,
-    /// Number of bytes that the cursor has read from the file so far, before decompression.
+    /// Number of bytes that the cursor has read from the file since it last skipped a section, before decompression.
     stored_bytes: usize,
     /// The value of `stored_bytes` at which the cursor issues its next read-ahead request.
     next_read_ahead_at: usize,
@@ -45,7 +45,8 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         span: &'a Span<'a>,
         read_extent: ReadExtent<'a, F, E>,
     ) -> Result<Self, E> {
-        let ahead = file.index.sections_within(span.from, span.to);
+        let is_unchanged = span.changed_after.is_some_and(|revision| !file.index.has_changed_after(revision));
+        let ahead = if is_unchanged { 0..0 } else { file.index.sections_within(span.from, span.to) };
         let mut cursor = Self {
             file,
             span,
@@ -92,6 +93,15 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
             let Some(number) = (if self.span.reverse { self.ahead.next_back() } else { self.ahead.next() }) else {
                 break;
             };
+
+            // Skipping costs about as much as reading one byte. It ends the sequential run that read-ahead is for.
+            if self.span.changed_after.is_some_and(|after| !self.file.index.has_section_changed_after(number, after)) {
+                point!(SectionSkipped);
+                self.read_bytes += 1;
+                self.stored_bytes = 0;
+                self.next_read_ahead_at = READ_AHEAD_BYTES_MIN;
+                continue;
+            }
 
             // The index holds the key of a single-record section, so defer the read. It is avoided entirely if a newer
             // file shadows the record, or if the scan ends first.

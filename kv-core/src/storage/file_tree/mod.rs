@@ -292,6 +292,7 @@ impl<F: OpenFile> FileTree<F> {
             count_max,
             bytes_max: usize::MAX,
             shares_buffers: false,
+            changed_after: None,
         })
     }
 

@@ -48,6 +48,12 @@ impl Section {
         &self.0[record.key.clone()]
     }
 
+    /// Borrows a record's value. Returns `None` for a tombstone.
+    #[inline]
+    pub(super) fn value_slice(&self, record: &Record) -> Option<&[u8]> {
+        record.value.clone().map(|value| &self.0[value])
+    }
+
     /// Returns a record's value, or `None` for a tombstone. The value is copied, so that it doesn't keep the buffer's
     /// other records in memory. If the buffer holds only this record, no copy is made.
     pub(super) fn value(&self, record: &Record) -> Option<Bytes> {

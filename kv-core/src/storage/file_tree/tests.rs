@@ -109,7 +109,7 @@ proptest! {
         prop_assert_eq!(tree.get_many(&keys).unwrap(), values);
         prop_assert_eq!(tree.range(b"", usize::MAX).unwrap(), Vec::from_iter(live.clone()));
 
-        let span = Span { from: keys[0], to: keys[1], reverse, count_max, bytes_max, shares_buffers: count_max % 2 == 0 };
+        let span = Span { from: keys[0], to: keys[1], reverse, count_max, bytes_max, shares_buffers: count_max % 2 == 0, changed_after: None };
         prop_assert_eq!(tree.scan(&span).unwrap(), span.read(&live));
         // A tombstone counts towards the limits like an empty value.
         let all = newest.iter().map(|(key, value)| (key.clone(), value.clone().unwrap_or_default())).collect();
@@ -180,8 +180,15 @@ fn a_lookup_reads_once_and_an_absent_key_hardly_ever() {
 
 #[test]
 fn a_bounded_scan_reads_neither_shadowed_large_values_nor_all_tombstones() {
-    let span =
-        Span { from: b"k", to: b"l", reverse: false, count_max: 3, bytes_max: usize::MAX, shares_buffers: false };
+    let span = Span {
+        from: b"k",
+        to: b"l",
+        reverse: false,
+        count_max: 3,
+        bytes_max: usize::MAX,
+        shares_buffers: false,
+        changed_after: None,
+    };
     let (tree, memories) = tree_of(&vec![numbered(5, Some(10_000)); 20], 5, AMPLE);
     assert_eq!((tree.scan_in_turn(&span).unwrap().records.len(), reads(&memories)), (3, 3));
     let (tree, memories) = tree_of(&[numbered(9_000, Some(130)), numbered(9_000, None)], 440, AMPLE);
@@ -190,8 +197,15 @@ fn a_bounded_scan_reads_neither_shadowed_large_values_nor_all_tombstones() {
 
 #[test]
 fn a_bounded_scan_counts_shadowed_records_and_stops_at_its_limit() {
-    let span =
-        Span { from: b"k", to: b"l", reverse: false, count_max: 1_000, bytes_max: usize::MAX, shares_buffers: false };
+    let span = Span {
+        from: b"k",
+        to: b"l",
+        reverse: false,
+        count_max: 1_000,
+        bytes_max: usize::MAX,
+        shares_buffers: false,
+        changed_after: None,
+    };
     let (tree, _) = tree_of(&vec![numbered(300, Some(1_000)); 20], 60, AMPLE);
     let scanned = tree.scan_in_turn(&span).unwrap();
     assert!(scanned.has_more, "{}", scanned.records.len());

@@ -228,6 +228,7 @@ fn non_blocking_reads_find_exactly_what_was_fetched() {
             count_max: 300,
             bytes_max: usize::MAX,
             shares_buffers: false,
+            changed_after: None,
         };
         assert_eq!(store.try_scan(replica, &span), Err(NotRead::Cold { record_bytes: 0 }));
         tree.fetch(&Lookup::Span(OwnedSpan::new(&span)), &TreeFile::fetch).unwrap();

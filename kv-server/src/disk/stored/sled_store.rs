@@ -210,7 +210,15 @@ mod tests {
             store.write(tree, &[(b"a", Some(b"1")), (b"b", Some(b"2")), (b"c", Some(b"3")), (b"c", None)]).unwrap();
         }
         assert!(store.call::<()>(|_| Err(sled::Error::Io(std::io::ErrorKind::StorageFull.into()))).is_err());
-        let last = Span { from: b"", to: b"z", reverse: true, count_max: 1, bytes_max: 9, shares_buffers: false };
+        let last = Span {
+            from: b"",
+            to: b"z",
+            reverse: true,
+            count_max: 1,
+            bytes_max: 9,
+            shares_buffers: false,
+            changed_after: None,
+        };
         assert_eq!(store.scan(one, &last).unwrap(), [("b".into(), "2".into())]);
         assert_eq!(store.range(one, b"", 9).unwrap().len(), 2);
 

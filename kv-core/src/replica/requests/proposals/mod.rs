@@ -473,6 +473,7 @@ fn is_maintenance(command: &Command) -> bool {
         command,
         Command::RaiseLevel(_)
             | Command::TrimSessions(_)
+            | Command::TrimDeletions { .. }
             | Command::Split(_)
             | Command::Settle(_)
             | Command::Drop(_)

@@ -7,6 +7,7 @@
 //! left over from a split stay hidden.
 
 mod check;
+mod listing;
 mod quiet;
 mod range_index;
 mod watches;
@@ -33,8 +34,8 @@ use crate::{
         machine::{History, Machine},
     },
     routing::{
-        scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageRequest, Scan},
-        watch::{Changes, ChangesRequest, Event, EventKind, PROGRESS_MICROS},
+        scan::{PAGE_BYTES_MAX, PAGE_ENTRIES_MAX},
+        watch::{Changes, ChangesRequest, PROGRESS_MICROS},
     },
     state::{ShardState, Tree, memtable::tables::RECORD_COST_BYTES, record::generations::Fit},
     storage::disk::StoreError,
@@ -50,11 +51,6 @@ use crate::{
 const STARVED_TICKS: u64 = 2;
 /// Maximum number of changes to scan for one watch response.
 const CHANGES_SCANNED_MAX: usize = 16_384;
-/// Maximum number of entries in one page of a watch's initial listing. A watch may have responses from several shards
-/// in flight.
-const LISTED_ENTRIES_MAX: usize = 256;
-/// Maximum total size in bytes of the entries in one page of a watch's initial listing.
-const LISTED_BYTES_MAX: usize = 128 * 1024;
 
 /// The pending range reads (scans and watches) of one replica.
 #[derive(Debug)]
@@ -88,6 +84,8 @@ struct RangeRead {
     ticks_max: u64,
     /// Whether the state is confirmed to be at least as recent as the request.
     confirmation: ConfirmationState,
+    /// Whether the watch request was parked. Its position is then known to be part of this replica's history.
+    was_parked: bool,
 }
 
 /// Tracks whether the replica is confirmed to be up to date for a scan or watch request. A watch only needs this
@@ -132,6 +130,7 @@ impl RangeReads {
             ticks: 0,
             ticks_max: 0,
             confirmation: ConfirmationState::Confirmed,
+            was_parked: false,
         });
     }
 
@@ -149,6 +148,7 @@ impl RangeReads {
             ticks: 0,
             ticks_max,
             confirmation: ConfirmationState::NotNeeded,
+            was_parked: false,
         });
     }
 
@@ -221,10 +221,12 @@ impl RangeReads {
         while self.has_ranges_to_read(machine) && cx.budget.may_scan() {
             self.starved_ticks = 0;
 
-            // A scan or listing needs the memtables sorted by key. Sorting is charged to the same budget, and continues
-            // in the next turn if the budget runs out.
+            // A scan, listing or catch-up needs the memtables sorted by key. Sorting is charged to the same budget, and
+            // continues in the next turn if the budget runs out.
             let needs_order = self.queue.front().is_some_and(|range| match &range.read.target {
-                Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
+                Target::Changes(request) => request.after.is_some_and(|after| {
+                    request.unlisted.is_some() || machine.history.after(after, &request.range).is_none()
+                }),
                 _ => true,
             });
             if needs_order && !machine.sort_memtables(cx.budget.scan_bytes_mut()) {
@@ -316,8 +318,16 @@ impl RangeReads {
         };
 
         let unlisted = request.unlisted.clone();
-        let mut response =
-            Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted };
+        let mut response = Changes {
+            arc,
+            shard,
+            revision,
+            generation: None,
+            changes: Vec::new(),
+            missed_after: None,
+            listed: Vec::new(),
+            unlisted,
+        };
         if let Some(after) = request.after {
             // A position ahead of the state may only mean that this replica is lagging. Don't report the position as
             // lost until the state is confirmed to be current.
@@ -325,10 +335,17 @@ impl RangeReads {
             if fit == Fit::NotYet && range.confirmation != ConfirmationState::Confirmed {
                 return Ok(None);
             }
-            if fit != Fit::Yes
-                || !add_changes(&mut response, request, &machine.history, after, cx.budget.scan_bytes_mut())
-            {
+            if fit != Fit::Yes {
                 return Ok(Some(Ok(Answer::Changes(None))));
+            }
+
+            if !add_changes(&mut response, request, &machine.history, after, cx.budget.scan_bytes_mut()) {
+                // The shard's records can stand in for the history, except during an initial listing.
+                let is_identified = range.was_parked || state.header().is_identified(request.generation, after);
+                if shard != self.shard || !is_identified || (request.unlisted.is_some() && request.since.is_none()) {
+                    return Ok(Some(Ok(Answer::Changes(None))));
+                }
+                response.missed_after = Some(after);
             }
 
             // A watch only moves to a split's child shard after it has received all changes up to the split. A listing
@@ -339,47 +356,23 @@ impl RangeReads {
                 point!(WatchLeftAShard);
             } else if !is_at_end {
                 response.shard = self.shard;
+            } else if let Some(since) = request.since.or(response.missed_after) {
+                if !listing::add_changed(&mut response, request, since, state, tree, cx)? {
+                    return Ok(Some(Ok(Answer::Changes(None))));
+                }
             } else if request.unlisted.is_some() {
-                Self::add_listed(&mut response, request, state, tree, cx)?;
-            } else if response.changes.is_empty() && arc == request.arc && range.ticks < range.ticks_max {
+                listing::add_existing(&mut response, request, state, tree, cx)?;
+            }
+
+            let is_quiet =
+                is_at_end && shard == self.shard && request.unlisted.is_none() && response.missed_after.is_none();
+            if is_quiet && response.changes.is_empty() && arc == request.arc && range.ticks < range.ticks_max {
                 return Ok(None);
             }
         }
 
         response.generation = state.header().generation_of(response.revision);
         Ok(Some(Ok(Answer::Changes(Some(Box::new(response))))))
-    }
-
-    fn add_listed(
-        response: &mut Changes,
-        request: &ChangesRequest,
-        state: &ShardState,
-        tree: &Tree<'_>,
-        cx: &mut Context<'_>,
-    ) -> Result<(), StoreError> {
-        let range =
-            request.range.clone().and(KeyRange { from: response.unlisted.take().unwrap_or_default(), to: None });
-        let scan = Scan { range, reverse: false, keys_only: request.keys_only };
-        let request = PageRequest {
-            scan,
-            arc: response.arc,
-            count_max: LISTED_ENTRIES_MAX,
-            bytes_max: LISTED_BYTES_MAX,
-            entry_bytes_max: None,
-            totals: None,
-        };
-        let (page, cost) = state.page(tree, &request, response.arc, state.time())?;
-        cx.budget.take_scan_bytes(cost);
-        let event = |Found { key, entry, .. }| Event {
-            kind: EventKind::Exists,
-            key,
-            revision: entry.revision,
-            place: entry.revision,
-            value: entry.value,
-        };
-        response.listed = page.entries.into_iter().map(event).collect();
-        response.unlisted = page.next;
-        Ok(())
     }
 }
 

@@ -170,7 +170,16 @@ mod tests {
     fn watch(id: u64, ticks_max: u64) -> RangeRead {
         let range = KeyRange::default();
         let arc = range.arc();
-        let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
+        let request = ChangesRequest {
+            range,
+            arc,
+            after: None,
+            generation: None,
+            unlisted: None,
+            keys_only: false,
+            catch_up: false,
+            since: None,
+        };
         let read = Read {
             request: RequestId(id),
             target: Target::Changes(Box::new(request)),
@@ -187,6 +196,7 @@ mod tests {
             ticks: 0,
             ticks_max,
             confirmation: ConfirmationState::NotNeeded,
+            was_parked: false,
         }
     }
 

@@ -202,6 +202,7 @@ impl Watches {
         if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
             // The position stays valid for the lifetime of this process, however far the request advances.
             request.generation = None;
+            range.was_parked = true;
             range.confirmation = ConfirmationState::NotNeeded;
             debug_assert_eq!(self.quiet.revision(), state.revision(), "watches are woken before any range is read");
             return self.quiet.insert(range);

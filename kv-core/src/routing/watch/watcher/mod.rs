@@ -18,8 +18,8 @@ use super::{
 use crate::model::{
     error::{Error, ErrorKind},
     range::KeyRange,
-    shard_map::{CheckedMap, ShardRow},
-    types::{ClusterId, META_SHARD, NodeId, ShardId, Time},
+    shard_map::{Arc, CheckedMap, ShardRow},
+    types::{ClusterId, META_SHARD, NodeId, Revision, ShardId, Time},
 };
 
 /// How long a watch's requests for one hash range may keep failing before the whole watch returns an error, in
@@ -52,6 +52,15 @@ pub enum Start {
     After(WatchToken),
 }
 
+/// The options of a watch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WatchOptions {
+    /// Whether to leave the values out of events.
+    pub keys_only: bool,
+    /// Whether the caller accepts only the latest change of each key when its position has left the history.
+    pub catch_up: bool,
+}
+
 /// A notification from a watch to its caller. Notifications are ordered, and each comes with a token that covers
 /// everything up to and including it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,10 +70,16 @@ pub enum News {
     /// A batch of events, which is empty if the notification only delivers a newer resume token. Use
     /// [`WatchToken::pass`] to derive the token after each event.
     Events(Vec<Event>),
-    /// No replica still has the changes after the watch's position. A listing of all existing entries follows.
+    /// No replica still has the changes after the watch's position. A listing of all existing entries follows. This
+    /// also ends a catch-up.
     HistoryLost,
     /// The listing of the existing entries is complete.
     Synced,
+    /// The watch's position has left the history. Until `CaughtUp`, a key's earlier changes may be omitted. A watch that
+    /// resumes in the middle of a catch-up receives this again.
+    CatchingUp,
+    /// The catch-up is complete, and every change is delivered again. Another shard may start a new catch-up.
+    CaughtUp,
 }
 
 /// A watch request for the caller to send. Its result must be passed to [`Watcher::handle_response`], even if the
@@ -91,12 +106,14 @@ pub struct WatchCall {
 #[derive(Debug)]
 pub struct Watcher {
     range: KeyRange,
-    keys_only: bool,
+    options: WatchOptions,
     token: WatchToken,
     /// The retry state for each hash range in the watch token, in the same order as `token.positions`.
     retries: Vec<RetryState>,
     last_id: u64,
     is_started: bool,
+    /// Whether this watcher has delivered the `CatchingUp` of the current catch-up. One that resumed has not.
+    has_announced_catch_up: bool,
     notified_at: Time,
     /// Whether the caller should be sent the current token even though no key has changed.
     is_progress_pending: bool,
@@ -132,7 +149,7 @@ impl Watcher {
     pub fn new(
         range: KeyRange,
         start: Start,
-        keys_only: bool,
+        options: WatchOptions,
         cluster: ClusterId,
         map: &CheckedMap,
     ) -> Result<Self, Error> {
@@ -145,16 +162,23 @@ impl Watcher {
             Start::After(token) => token.check(cluster, &range).map(|()| token)?,
             Start::Now | Start::Initial => {
                 let is_listing = start == Start::Initial;
-                let positions = initial_positions(&range, is_listing, map);
-                WatchToken { cluster: cluster_hash(cluster), range: range_hash(&range), is_listing, positions }
+                let positions = initial_positions(range.arcs(map.map()), is_listing);
+                WatchToken {
+                    cluster: cluster_hash(cluster),
+                    range: range_hash(&range),
+                    is_listing,
+                    is_catching_up: false,
+                    positions,
+                }
             }
         };
 
         let retries = vec![RetryState::default(); token.positions.len()];
         Ok(Self {
             range,
-            keys_only,
+            options,
             token,
+            has_announced_catch_up: false,
             retries,
             last_id: 0,
             is_started: false,
@@ -191,7 +215,7 @@ impl Watcher {
             self.last_id += 1;
             retries.in_flight = Some((self.last_id, node, shard));
 
-            let ArcPosition { arc, after, generation, unlisted, .. } = place.clone();
+            let ArcPosition { arc, after, generation, unlisted, since, next_since, .. } = place.clone();
             // Only a request that waits for changes needs a long timeout. After a failure, use a short timeout so that
             // the watch finds a working replica before it has to give up.
             let is_long_poll = after.is_some()
@@ -200,13 +224,17 @@ impl Watcher {
                 && retries.missing_history.is_empty();
             let deadline_micros = if is_long_poll { 2 * PROGRESS_MICROS } else { 2_000_000 };
 
+            // The next pass of a catch-up covers the keys before the cursor, so their live changes aren't needed.
+            let from = next_since.and(unlisted.clone()).unwrap_or_default();
             let request = ChangesRequest {
-                range: self.range.clone(),
+                range: self.range.clone().and(KeyRange { from, to: None }),
                 arc,
                 after,
                 generation,
                 unlisted,
-                keys_only: self.keys_only,
+                keys_only: self.options.keys_only,
+                catch_up: self.options.catch_up && !self.token.is_listing,
+                since,
             };
             calls.push(WatchCall { id: self.last_id, backoff_micros, node, shard, deadline_micros, request });
         }
@@ -231,8 +259,8 @@ impl Watcher {
     }
 
     /// Returns the watch's pending lifecycle notifications: [`News::Started`] once every hash range has a starting
-    /// revision, and `News::Synced` once a listing of existing entries completes. Neither is repeated by later calls.
-    /// Must be called before the first [`Self::next_calls`].
+    /// revision, `News::Synced` once a listing of existing entries completes, and the markers of a catch-up. None is
+    /// repeated by later calls. Must be called before the first [`Self::next_calls`].
     #[must_use]
     pub fn started(&mut self) -> Vec<(News, WatchToken)> {
         let mut notifications = Vec::new();
@@ -245,7 +273,30 @@ impl Watcher {
             self.token.is_listing = false;
             notifications.push((News::Synced, self.token.clone()));
         }
+
+        if self.is_started && self.token.is_catching_up {
+            notifications.extend(self.catch_up_markers());
+        }
         notifications
+    }
+
+    /// Returns the markers that are due during a catch-up.
+    fn catch_up_markers(&mut self) -> Vec<(News, WatchToken)> {
+        // A caller that resumes without the option doesn't accept the gaps that the catch-up leaves.
+        if !self.options.catch_up {
+            return self.restart_listing(self.token.positions.iter().map(|place| place.arc).collect());
+        }
+
+        let mut markers = Vec::new();
+        if !std::mem::replace(&mut self.has_announced_catch_up, true) {
+            markers.push((News::CatchingUp, self.token.clone()));
+        }
+        if !self.token.has_missed_changes() {
+            self.token.is_catching_up = false;
+            self.has_announced_catch_up = false;
+            markers.push((News::CaughtUp, self.token.clone()));
+        }
+        markers
     }
 
     /// Handles the result of a request, and returns the resulting notifications. A result of `Ok(None)` means that the
@@ -318,19 +369,21 @@ impl Watcher {
             self.retries[at] = RetryState::default();
             return Ok(Vec::new());
         }
-        Ok(self.restart_listing(map))
+        Ok(self.restart_listing(self.range.arcs(map.map())))
     }
 
     fn handle_changes(&mut self, at: usize, changes: Changes, now: Time) -> Result<Vec<(News, WatchToken)>, Error> {
-        let Changes { arc, shard, revision, generation, changes, listed, unlisted } = changes;
+        let Changes { arc, shard, revision, generation, changes, missed_after, mut listed, mut unlisted } = changes;
         let place = self.token.positions[at].clone();
-        if !place.arc.begins_with(arc) || Some(revision) < place.after {
+        let may_catch_up = |missed: Revision| {
+            self.options.catch_up && !self.token.is_listing && place.after <= Some(missed) && missed <= revision
+        };
+        if !place.arc.begins_with(arc) || Some(revision) < place.after || !missed_after.is_none_or(may_catch_up) {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not match the watch"));
         }
 
         let mut notifications = Vec::new();
-        let mut notify =
-            |events: Vec<Event>, token: &WatchToken| notifications.push((News::Events(events), token.clone()));
+        let events = |events: Vec<Event>, token: &WatchToken| (News::Events(events), token.clone());
 
         // `WatchToken::pass` derives each token from the previous one, and an event only carries its revision. A new
         // arc or generation therefore needs a separate notification.
@@ -344,11 +397,22 @@ impl Watcher {
                 self.token.positions.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
                 "the places of a token are adjacent"
             );
-            notify(Vec::new(), &self.token);
+            notifications.push(events(Vec::new(), &self.token));
         }
 
         if std::mem::replace(&mut self.token.positions[at].generation, generation) != generation {
-            notify(Vec::new(), &self.token);
+            notifications.push(events(Vec::new(), &self.token));
+        }
+
+        if let Some(missed_after) = missed_after {
+            // Each cursor adds a key to the token, so drop the first page if too many arcs are being listed already.
+            if place.since.is_none() && unlisted.is_some() && self.arcs_being_listed() >= LISTING_MAX {
+                listed.clear();
+                unlisted = Some(Bytes::new());
+            }
+            self.token.positions[at].miss_changes(missed_after, revision);
+            self.token.is_catching_up = true;
+            notifications.extend(self.catch_up_markers());
         }
 
         // Deliver the changes with the old `unlisted`, because a caller that resumes from their token has not seen the
@@ -357,15 +421,15 @@ impl Watcher {
         self.token.positions[at].after = Some(revision);
         let has_moved = shard != place.shard;
         if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
-            notify(changes, &self.token);
+            notifications.push(events(changes, &self.token));
             self.notified_at = now;
             self.is_progress_pending = false;
         }
 
-        let has_listed = !listed.is_empty() || unlisted != place.unlisted;
-        self.token.positions[at].unlisted = unlisted;
+        let has_listed = !listed.is_empty() || unlisted != self.token.positions[at].unlisted;
+        self.token.positions[at].move_cursor(unlisted);
         if has_listed {
-            notify(listed, &self.token);
+            notifications.push(events(listed, &self.token));
         }
 
         // `Started` must be the first notification. Earlier responses only fill in positions, all of which are in its
@@ -377,11 +441,13 @@ impl Watcher {
         Ok(notifications)
     }
 
-    fn restart_listing(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {
+    fn restart_listing(&mut self, arcs: Vec<Arc>) -> Vec<(News, WatchToken)> {
         point!(WatchLostHistory);
         // The caller has missed changes, so list all entries again.
         self.token.is_listing = true;
-        self.token.positions = initial_positions(&self.range, self.token.is_listing, map);
+        self.token.is_catching_up = false;
+        self.has_announced_catch_up = false;
+        self.token.positions = initial_positions(arcs, true);
         self.retries = vec![RetryState::default(); self.token.positions.len()];
         vec![(News::HistoryLost, self.token.clone())]
     }
@@ -429,20 +495,42 @@ impl RetryState {
 }
 
 impl ArcPosition {
+    /// Moves on to `revision` without the changes after `missed_after`, and leaves them to a catch-up.
+    fn miss_changes(&mut self, missed_after: Revision, revision: Revision) {
+        if self.since.is_none() {
+            self.since = Some(missed_after);
+            self.unlisted = Some(Bytes::new());
+        } else {
+            point!(CatchUpFellBehind);
+            self.next_since.get_or_insert(missed_after);
+        }
+        self.after = Some(revision);
+    }
+
+    /// Sets the key at which the listing continues. If there is none, a catch-up ends or starts its next pass.
+    fn move_cursor(&mut self, unlisted: Option<Bytes>) {
+        if unlisted.is_none() {
+            self.since = self.next_since.take();
+        }
+        self.unlisted = unlisted.or(self.since.map(|_| Bytes::new()));
+    }
+
     fn awaits_listing(&self) -> bool {
         self.after.is_some() && self.unlisted.as_ref().is_some_and(Bytes::is_empty)
     }
 }
 
-fn initial_positions(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<ArcPosition> {
+fn initial_positions(arcs: Vec<Arc>, is_listing: bool) -> Vec<ArcPosition> {
     let place = |arc| ArcPosition {
         arc,
         shard: META_SHARD,
         after: None,
         generation: None,
         unlisted: is_listing.then(Bytes::new),
+        since: None,
+        next_since: None,
     };
-    range.arcs(map.map()).into_iter().map(place).collect()
+    arcs.into_iter().map(place).collect()
 }
 
 /// Looks up the shard to query for the watch position `place` in the shard map.

@@ -9,8 +9,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{FileIndex, HASHES_MAX, IndexPlan, PackedSectionHandle, mul_div};
 use crate::{
-    model::{codec::CodecError, types::LogIndex},
-    storage::file_tree::section::Section,
+    model::{
+        codec::CodecError,
+        types::{LogIndex, Revision},
+    },
+    storage::file_tree::section::{Record, Section},
 };
 
 /// Bloom filter bits per key for a base file, if the memory budget allows. With [`HASHES_MAX`] hashes, the false
@@ -23,6 +26,9 @@ const DELTA_BITS_PER_KEY: u64 = 16;
 /// blocks. This is about the size of one uncompressed block.
 const SHARED_SECTION_BYTES: usize = 64 * 1024;
 
+/// A function that returns the place of a record, given its key and value.
+type PlaceOf = fn(&[u8], &[u8]) -> Revision;
+
 /// Builds a `FileIndex` incrementally from the blocks of a checkpoint file.
 pub(crate) struct IndexBuilder {
     index: FileIndex,
@@ -31,6 +37,9 @@ pub(crate) struct IndexBuilder {
     sections_bytes_max: u64,
     /// The last key of the most recently added section.
     last_key: Vec<u8>,
+    place_of: Option<PlaceOf>,
+    /// The highest place among the records that are not in a section yet.
+    open_place: Revision,
 }
 
 impl IndexBuilder {
@@ -68,9 +77,23 @@ impl IndexBuilder {
             keys: Vec::new(),
             handles: Vec::new(),
             decompressed: Vec::new(),
+            places: Vec::new(),
+            place_max: Revision(0),
             checksum: 0,
         };
-        Self { index, section_bytes: plan.section_bytes, sections_bytes_max, last_key: Vec::new() }
+        Self {
+            index,
+            section_bytes: plan.section_bytes,
+            sections_bytes_max,
+            last_key: Vec::new(),
+            place_of: None,
+            open_place: Revision(0),
+        }
+    }
+
+    /// Makes the index keep the highest place of each section.
+    pub(crate) fn with_places(self, place_of: PlaceOf) -> Self {
+        Self { place_of: Some(place_of), ..self }
     }
 
     /// Indexes the next uncompressed block, whose payload starts at file offset `offset`.
@@ -93,6 +116,7 @@ impl IndexBuilder {
                 open = None;
             }
             open.get_or_insert((key, key, record.whole.start)).1 = key;
+            self.add_place(&block, &record);
         }
 
         if let Some((first, last, begin)) = open {
@@ -107,8 +131,10 @@ impl IndexBuilder {
         let block = Section::new(records.clone());
         let mut keys: Option<(&[u8], &[u8])> = None;
         for record in block.records() {
-            let key = block.key(&record?);
+            let record = record?;
+            let key = block.key(&record);
             self.add_to_filter(key);
+            self.add_place(&block, &record);
             keys.get_or_insert((key, key)).1 = key;
         }
         let (first, last) = keys.ok_or(CodecError("a block with records"))?;
@@ -141,8 +167,18 @@ impl IndexBuilder {
         self.index.handles[number] =
             PackedSectionHandle::new(handle.offset..end, false, crc.finalize(), self.index.keys.len())?;
         self.index.decompressed[number] += records.len() as u32;
+        if let Some(place) = self.index.places.last_mut() {
+            *place = std::mem::take(&mut self.open_place).max(*place);
+        }
         last_key.clone_into(&mut self.last_key);
         Ok(())
+    }
+
+    #[inline]
+    fn add_place(&mut self, block: &Section, record: &Record) {
+        if let Some((place_of, value)) = self.place_of.zip(block.value_slice(record)) {
+            self.open_place = self.open_place.max(place_of(block.key(record), value));
+        }
     }
 
     fn add_to_filter(&mut self, key: &[u8]) {
@@ -154,7 +190,9 @@ impl IndexBuilder {
     /// Returns whether two more file sections, each with a key of `key_bytes` bytes, would fit in the index's memory
     /// budget. The available budget is proportional to how much of the file has been indexed, which is `offset` bytes.
     fn fits_budget(&self, offset: u64, key_bytes: usize) -> bool {
-        let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedSectionHandle>()) as u64;
+        let place_bytes = self.place_of.map_or(0, |_| size_of::<Revision>());
+        let needed =
+            self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedSectionHandle>() + place_bytes) as u64;
         needed <= mul_div(self.sections_bytes_max, offset, self.index.file_bytes)
     }
 
@@ -178,6 +216,9 @@ impl IndexBuilder {
 
         let handle = PackedSectionHandle::new(extent, first == last, crc32fast::hash(records), self.index.keys.len())?;
         self.index.handles.push(handle);
+        if self.place_of.is_some() {
+            self.index.places.push(std::mem::take(&mut self.open_place));
+        }
         Ok(())
     }
 
@@ -188,7 +229,7 @@ impl IndexBuilder {
         self.index.decompressed.shrink_to_fit();
         self.index.keys.shrink_to_fit();
         self.index.handles.shrink_to_fit();
-        self.index.checksum = self.index.compute_checksum();
-        self.index
+        self.index.places.shrink_to_fit();
+        self.index.completed()
     }
 }

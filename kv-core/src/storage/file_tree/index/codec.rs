@@ -8,6 +8,7 @@
 //! | section bounds | total length (varint), concatenated bytes |
 //! | section handles | count (varint); for each, the extent (8), CRC32 (4) and end offset of its bound (4) |
 //! | decompressed sizes | only if any section is compressed: one per section (4), 0 if it is uncompressed |
+//! | places | only from level 7 on: the highest of each section (varint) |
 
 use fastbloom::BloomFilter;
 
@@ -15,7 +16,7 @@ use super::{FileIndex, HASHES_MAX, PackedSectionHandle};
 use crate::{
     model::{
         codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u32, put_u64, put_varint},
-        types::LogIndex,
+        types::{LogIndex, Revision},
     },
     storage::file_tree::block::BLOCK_BYTES_MAX,
 };
@@ -45,13 +46,22 @@ impl FileIndex {
             put_u32(out, handle.key_end);
         });
         self.decompressed.iter().for_each(|bytes| put_u32(out, *bytes));
+        self.places.iter().for_each(|place| put_varint(out, place.0));
+    }
+
+    pub(crate) fn has_places(&self) -> bool {
+        !self.places.is_empty()
     }
 
     pub(crate) fn has_compressed_sections(&self) -> bool {
         !self.decompressed.is_empty()
     }
 
-    pub(crate) fn decode(reader: &mut Reader, has_compressed_sections: bool) -> Result<Self, CodecError> {
+    pub(crate) fn decode(
+        reader: &mut Reader,
+        has_compressed_sections: bool,
+        has_places: bool,
+    ) -> Result<Self, CodecError> {
         let based_on = reader.varint()?.checked_sub(1).map(LogIndex);
         let state = LogIndex(reader.varint()?);
         let file_bytes = reader.varint()?;
@@ -85,7 +95,27 @@ impl FileIndex {
             return Err(CodecError("compressed sections of at most 8 MiB"));
         }
 
-        let index = Self { based_on, state, file_bytes, seed, filter, keys, handles, decompressed, checksum: 0 };
-        Ok(Self { checksum: index.compute_checksum(), ..index })
+        let mut places = Vec::with_capacity(if has_places { handles.len() } else { 0 });
+        for _ in handles.iter().filter(|_| has_places) {
+            places.push(Revision(reader.varint()?));
+        }
+        if has_places && places.is_empty() {
+            return Err(CodecError("a section with a place"));
+        }
+
+        let index = Self {
+            based_on,
+            state,
+            file_bytes,
+            seed,
+            filter,
+            keys,
+            handles,
+            decompressed,
+            places,
+            place_max: Revision(0),
+            checksum: 0,
+        };
+        Ok(index.completed())
     }
 }

@@ -6,6 +6,9 @@
 //! when keys are long. A single-record section keeps its full key. The index is built while the file is read and
 //! verified.
 //!
+//! From level 7 on, the index also has the highest *place* among each section's records, so that a watch that catches up
+//! can skip the sections without newer changes. Older files predate every catch-up, which skips them whole.
+//!
 //! Invariant: an index stays within the memory budget of its [`IndexPlan`], by using a smaller filter and larger
 //! sections if necessary. The exception is that it always has one section per roughly 64 KiB of records.
 
@@ -18,7 +21,10 @@ use fastbloom::BloomFilter;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) use self::builder::IndexBuilder;
-use crate::model::{codec::CodecError, types::LogIndex};
+use crate::model::{
+    codec::CodecError,
+    types::{LogIndex, Revision},
+};
 
 /// Maximum size in bytes of an uncompressed file section that holds several records, if the index's memory budget
 /// allows.
@@ -55,7 +61,11 @@ pub struct FileIndex {
     /// The decompressed size of each section in bytes, or 0 for an uncompressed section. Empty if no section is
     /// compressed.
     decompressed: Vec<u32>,
-    /// Checksum of the Bloom filter and of the sections' bounds, locations and sizes, used to detect memory corruption.
+    /// The highest place among the records of each section. Empty for a file below level 7.
+    places: Vec<Revision>,
+    /// The highest of `places`.
+    place_max: Revision,
+    /// Checksum of the Bloom filter and of the sections' bounds, locations, sizes and places, used to detect memory corruption.
     checksum: u64,
 }
 
@@ -140,11 +150,15 @@ impl FileIndex {
         let words = self.filter.iter().flat_map(BloomFilter::iter);
         let words = words.chain(self.handles.iter().flat_map(|handle| [handle.extent, handle.key_end.into()]));
         let words = words.chain(self.decompressed.iter().copied().map(u64::from));
+        let words = words.chain(self.places.iter().chain([&self.place_max]).map(|place| place.0));
         words.fold(xxh3_64_with_seed(&self.keys, self.seed), |sum, word| sum.rotate_left(1).wrapping_add(word))
     }
 
     fn sections_bytes(&self) -> u64 {
-        (self.keys.len() + size_of_val(&self.handles[..]) + size_of_val(&self.decompressed[..])) as u64
+        (self.keys.len()
+            + size_of_val(&self.handles[..])
+            + size_of_val(&self.decompressed[..])
+            + size_of_val(&self.places[..])) as u64
     }
 
     pub(super) fn handle(&self, number: usize) -> SectionHandle {
@@ -199,6 +213,22 @@ impl FileIndex {
         let number = self.count_while(|bound| bound <= key).checked_sub(1)?;
         let handle = self.handle(number);
         (!handle.is_single || self.first_key(handle) == key).then_some(number)
+    }
+
+    /// Returns whether any record in the file has a place above `revision`.
+    pub(super) fn has_changed_after(&self, revision: Revision) -> bool {
+        self.place_max > revision
+    }
+
+    /// Returns whether any record in a section has a place above `revision`.
+    pub(super) fn has_section_changed_after(&self, number: usize, revision: Revision) -> bool {
+        self.places.get(number).is_some_and(|place| *place > revision)
+    }
+
+    /// Computes the fields that are derived from the others.
+    fn completed(mut self) -> Self {
+        self.place_max = self.places.iter().copied().max().unwrap_or_default();
+        Self { checksum: self.compute_checksum(), ..self }
     }
 
     /// Returns the numbers of the sections that may contain keys in the range `from..to`.

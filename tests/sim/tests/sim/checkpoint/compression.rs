@@ -176,6 +176,7 @@ fn assert_reads_equal(bench: &Bench, records: &Records) {
             count_max: [1, 20, usize::MAX][random.usize(..3)],
             bytes_max: usize::MAX,
             shares_buffers: random.bool(),
+            changed_after: None,
         };
         assert_eq!(bench.store.scan(REPLICA, &span).unwrap(), span.read(records), "{span:?}");
     }

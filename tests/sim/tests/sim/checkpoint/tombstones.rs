@@ -74,6 +74,7 @@ fn tombstones(bench: &Bench, tree: ReplicaId) -> Vec<Bytes> {
         count_max: usize::MAX,
         bytes_max: usize::MAX,
         shares_buffers: false,
+        changed_after: None,
     };
     let scanned = bench.store.scan_in_turn(tree, &span).unwrap();
     assert!(!scanned.has_more);

@@ -164,7 +164,15 @@ fn look_up(store: &MemoryStore) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
 
 fn scan(store: &MemoryStore, reverse: bool) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     // A forged index may list the same section many times, so limit the number of results.
-    let span = Span { from: b"", to: &[u8::MAX], reverse, count_max: 40, bytes_max: usize::MAX, shares_buffers: false };
+    let span = Span {
+        from: b"",
+        to: &[u8::MAX],
+        reverse,
+        count_max: 40,
+        bytes_max: usize::MAX,
+        shares_buffers: false,
+        changed_after: None,
+    };
     let scanned = store.scan_in_turn(REPLICA, &span)?;
     Ok(scanned.records.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
 }
