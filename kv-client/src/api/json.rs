@@ -211,7 +211,7 @@ options!(GetMany: consistency(consistency: Consistency), deadline(deadline: Dura
 options!(Update<'_, E>: ttl(ttl: Duration), keep_ttl(), deadline(deadline: Duration));
 options!(Scan: reverse(), limit(limit: u64), after(key: impl AsRef<[u8]>));
 options!(Scan: consistency(consistency: Consistency), deadline(deadline: Duration));
-options!(Watch: initial(), after(token: WatchToken), deadline(deadline: Duration));
+options!(Watch: initial(), after(token: WatchToken), catch_up(), deadline(deadline: Duration));
 
 impl<T: DeserializeOwned + 'static> IntoFuture for Typed<Get, T> {
     type Output = Result<Option<Entry<T>>>;
@@ -347,6 +347,8 @@ pub enum Event<T> {
     Progress(WatchToken),
     HistoryLost,
     Synced,
+    CatchingUp,
+    CaughtUp,
 }
 
 impl<T: DeserializeOwned> Event<T> {
@@ -359,6 +361,8 @@ impl<T: DeserializeOwned> Event<T> {
             watch::Event::Progress(token) => Self::Progress(token),
             watch::Event::HistoryLost => Self::HistoryLost,
             watch::Event::Synced => Self::Synced,
+            watch::Event::CatchingUp => Self::CatchingUp,
+            watch::Event::CaughtUp => Self::CaughtUp,
         })
     }
 }

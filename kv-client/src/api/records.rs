@@ -8,12 +8,12 @@
 //! decoded. A whole topic or bucket can be deleted by its prefix.
 
 use bytes::Bytes;
-use kv_core::{topic::TOPICS, users::Need};
+use kv_core::{range::BLOBS, topic::TOPICS, users::Need};
 use tokio::time::Instant;
 
 use super::{client::Client, topics::record_key::TopicKey};
 use crate::model::{
-    blob::{BLOBS, BlobKey},
+    blob::BlobKey,
     error::{Error, ErrorKind, Result, shown},
     keys::Keys,
     types::Consistency,

@@ -1,12 +1,15 @@
 //! A local copy of the keys under a prefix, which a background task keeps up to date from a watch.
 //!
 //! Invariant: readers never see a partial listing. The task builds each listing separately, and swaps it in once it is
-//! complete.
+//! complete. The changes of a catch-up are also published together, unless it is very long or large.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::sync::watch::{Receiver, Sender, channel};
+use tokio::{
+    sync::watch::{Receiver, Sender, channel},
+    time::Instant,
+};
 
 use super::{
     client::Client,
@@ -24,6 +27,9 @@ use crate::model::{
 const BYTES_MAX_DEFAULT: usize = 256 << 20;
 /// Overhead in bytes that each entry adds to the map's size, on top of its key and value.
 const ENTRY_BYTES: usize = 128;
+/// Time after which the changes of an unfinished catch-up are published anyway. One slow shard must not hold back the
+/// changes of all others.
+const COLLECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl Client {
     /// Maintains a local copy of the keys under `prefix`. Awaiting the result completes once all existing keys are
@@ -43,7 +49,7 @@ impl Client {
     /// Fails with `Invalid` if the entries exceed [`WatchMap::bytes_max`]. Other errors are the same as for
     /// [`Client::watch`].
     pub fn watched_map(&self, prefix: impl AsRef<[u8]>) -> WatchMap {
-        WatchMap { watch: self.watch_prefix(prefix).initial(), bytes_max: BYTES_MAX_DEFAULT }
+        WatchMap { watch: self.watch_prefix(prefix).initial().catch_up(), bytes_max: BYTES_MAX_DEFAULT }
     }
 }
 
@@ -57,8 +63,8 @@ pub struct WatchMap {
 
 impl WatchMap {
     /// Sets the maximum size of the map in bytes (256 MiB by default). If the map grows larger, it stops updating and
-    /// reports `Invalid`. Each entry counts as its key and value plus 128 bytes. After the watch loses history, two
-    /// copies of the map exist temporarily.
+    /// reports `Invalid`. Each entry counts as its key and value plus 128 bytes. While the map reloads all keys or
+    /// catches up, it can temporarily use up to three times this size.
     pub fn bytes_max(mut self, bytes_max: usize) -> Self {
         self.bytes_max = bytes_max;
         self
@@ -73,7 +79,8 @@ impl IntoFuture for WatchMap {
         Box::pin(async move {
             let (published, mut state) = channel(State::default());
             let mut watching = self.watch.await?;
-            let mut copier = Copier { published, listing: Some(Contents::default()), bytes_max: self.bytes_max };
+            let mut copier =
+                Copier { published, listing: Some(Contents::default()), collected: None, bytes_max: self.bytes_max };
             while copier.listing.is_some() {
                 copier.apply_event(watching.next().await.ok_or_else(watch_stopped_error)??)?;
             }
@@ -89,6 +96,9 @@ impl IntoFuture for WatchMap {
 ///
 /// The map keeps its previous entries during an outage, and while it reloads all keys after losing history. It lags
 /// behind the cluster, even for this client's own writes, and the writes of a transaction appear one at a time.
+///
+/// After a long outage, the map [catches up](Watch::catch_up) on only the keys that changed. The changes of a catch-up
+/// appear together, unless it takes more than about 10 seconds or exceeds [`WatchMap::bytes_max`].
 #[derive(Clone)]
 pub struct WatchedMap {
     state: Receiver<State>,
@@ -168,11 +178,26 @@ impl Contents {
     }
 }
 
+/// The changes that a catch-up has delivered, and that are not published yet.
+struct Collected {
+    changes: Vec<(Bytes, Option<Entry>)>,
+    bytes: usize,
+    began: Instant,
+}
+
+impl Collected {
+    fn new() -> Self {
+        Self { changes: Vec::new(), bytes: 0, began: Instant::now() }
+    }
+}
+
 struct Copier {
     published: Sender<State>,
     /// The new copy of the map that is being built while the watch lists all existing keys. `None` if no listing is in
     /// progress.
     listing: Option<Contents>,
+    /// `None` if no catch-up is in progress.
+    collected: Option<Collected>,
     bytes_max: usize,
 }
 
@@ -198,27 +223,62 @@ impl Copier {
     fn apply_event(&mut self, event: Event) -> Result<()> {
         match event {
             Event::Put(new) | Event::Exists(new) => {
-                self.set(&new.key, Some(Entry { value: new.value, revision: new.revision }))?
+                self.set(new.key, Some(Entry { value: new.value, revision: new.revision }))?
             }
-            Event::Delete { key, .. } | Event::Expired { key, .. } => self.set(&key, None)?,
-            Event::HistoryLost => self.listing = Some(Contents::default()),
+            Event::Delete { key, .. } | Event::Expired { key, .. } => self.set(key, None)?,
+            Event::HistoryLost => {
+                self.listing = Some(Contents::default());
+                self.collected = None;
+            }
             Event::Synced => {
                 if let Some(contents) = self.listing.take() {
                     self.published.send_replace(State { contents, error: None });
                 }
             }
+            Event::CatchingUp => _ = self.collected.get_or_insert_with(Collected::new),
+            Event::CaughtUp => self.publish_collected(self.bytes_max)?,
             Event::Progress(_) => {}
+        }
+
+        let is_due = |held: &Collected| held.bytes > self.bytes_max || held.began.elapsed() >= COLLECTION_TIME_MAX;
+        if self.collected.as_ref().is_some_and(is_due) {
+            // A catch-up is in key order, so new keys may arrive before the deletes that free their space.
+            self.publish_collected(self.bytes_max.saturating_mul(2))?;
+            self.collected = Some(Collected::new());
         }
         Ok(())
     }
 
-    fn set(&mut self, key: &[u8], entry: Option<Entry>) -> Result<()> {
+    fn set(&mut self, key: Bytes, entry: Option<Entry>) -> Result<()> {
         let mut bytes = 0;
-        match &mut self.listing {
-            Some(listing) => bytes = listing.set(key, entry),
-            None => self.published.send_modify(|state| bytes = state.contents.set(key, entry)),
+        match (&mut self.listing, &mut self.collected) {
+            (Some(listing), _) => bytes = listing.set(&key, entry),
+            (None, Some(collected)) => {
+                collected.bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()) + ENTRY_BYTES;
+                collected.changes.push((key, entry));
+            }
+            (None, None) => self.published.send_modify(|state| bytes = state.contents.set(&key, entry)),
         }
-        if bytes > self.bytes_max {
+        self.check_size(bytes, self.bytes_max)
+    }
+
+    /// Publishes the collected changes as one update, and stops collecting. Fails if the map exceeds `limit` bytes.
+    fn publish_collected(&mut self, limit: usize) -> Result<()> {
+        let changes = self.collected.take().map_or_default(|collected| collected.changes);
+        let mut bytes = 0;
+        self.published.send_if_modified(|state| {
+            let is_modified = !changes.is_empty();
+            for (key, entry) in changes {
+                state.contents.set(&key, entry);
+            }
+            bytes = state.contents.bytes;
+            is_modified
+        });
+        self.check_size(bytes, limit)
+    }
+
+    fn check_size(&self, bytes: usize, limit: usize) -> Result<()> {
+        if bytes > limit {
             let message = format!("the watched keys exceed {} bytes; raise `bytes_max`", self.bytes_max);
             return Err(Error::not_applied(ErrorKind::Invalid, message));
         }

@@ -14,12 +14,13 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
+use kv_core::range::BLOBS;
 
 use super::Bucket;
 use crate::{
     api::operations::{get::Get, scan::Scan, transaction::Transaction},
     model::{
-        blob::{BLOBS, Blob, UploadId, VERSION, decode_manifest, is_blob_name},
+        blob::{Blob, UploadId, VERSION, decode_manifest, is_blob_name},
         error::{Error, Result},
         keys::Keys,
         types::{Consistency, KeyEntry, Revision},

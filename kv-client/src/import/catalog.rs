@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_core::topic::{Name, TOPICS};
+use kv_core::{
+    range::BLOBS,
+    topic::{Name, TOPICS},
+};
 
 use super::{blob_left_out, topic_exists, topic_incomplete};
 use crate::{
@@ -17,7 +20,7 @@ use crate::{
     },
     blobs::import::MISSING_PIECES,
     model::{
-        blob::{BLOBS, Blob, BlobKey, UploadId},
+        blob::{Blob, BlobKey, UploadId},
         error::Result,
     },
 };

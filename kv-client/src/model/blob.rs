@@ -6,14 +6,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_core::codec::{Reader, put_u64, put_u128};
+use kv_core::{
+    codec::{Reader, put_u64, put_u128},
+    range::BLOBS,
+};
 
 use super::types::Revision;
 
 /// Maximum length of a blob's name, in bytes. Longer names are rejected with `Invalid`.
 pub const NAME_BYTES_MAX: usize = 1_024;
-/// The key prefix under which all blob buckets are stored.
-pub(crate) const BLOBS: &str = "blobs/";
 /// Maximum length of a bucket's name, in bytes. Longer names are rejected with `Invalid`.
 pub(crate) const BUCKET_BYTES_MAX: usize = 128;
 /// The format version with which every manifest and registration begins.

@@ -13,7 +13,7 @@ use kv_core::{
     topic::Wait,
     types::{Entry, Key, Token, Ttl},
     users::Need,
-    watch::{self, News, Start},
+    watch::{self, News, Start, WatchOptions},
 };
 
 use super::{
@@ -171,7 +171,7 @@ pub(crate) type Feed = BoxStream<'static, Result<(News, watch::WatchToken)>>;
 pub(crate) struct Subscription {
     pub(crate) range: KeyRange,
     pub(crate) start: Start,
-    pub(crate) keys_only: bool,
+    pub(crate) options: WatchOptions,
 }
 
 /// Copies `key` into a `Key`, failing if its length is outside the allowed limits.

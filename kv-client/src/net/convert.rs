@@ -257,9 +257,7 @@ pub(crate) fn changes(
     result: Option<v1::result::Result>,
 ) -> Result<Option<Changes>, CoreError> {
     let changes = match result {
-        Some(v1::result::Result::Changes(response)) => {
-            changes_from_wire(response, &asked.range).map_err(|_| mismatch())?
-        }
+        Some(v1::result::Result::Changes(response)) => changes_from_wire(response, asked).map_err(|_| mismatch())?,
         Some(v1::result::Result::Error(detail)) => return Err(error_from_wire(detail)),
         _ => return Err(mismatch()),
     };

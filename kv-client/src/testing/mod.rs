@@ -5,7 +5,8 @@
 //! outcomes. Every write is immediately durable, every read is linearizable, and calls never exceed their deadlines.
 //!
 //! Keys expire exactly on time according to Tokio's clock. A test can pause that clock, or call [`MemoryKv::advance`].
-//! Watch history covers the last 16 MiB of changes, and is cleared by [`MemoryKv::forget_history`].
+//! Watch history covers the last 16 MiB of changes, and is cleared by [`MemoryKv::forget_history`]. Beyond it, a
+//! watch can [catch up](crate::Watch::catch_up) on the last 24 hours, or about the last 100,000 deletes.
 
 mod failure;
 mod snapshot;
@@ -157,8 +158,11 @@ impl MemoryKv {
         store.changed.notify_waiters();
     }
 
-    /// Discards the store's change history. Any watch that hasn't caught up receives
-    /// [`Event::HistoryLost`](crate::Event::HistoryLost), and all open snapshots are lost.
+    /// Discards the store's change history, as a restart of all nodes does. All open snapshots are lost.
+    ///
+    /// A watch that has missed a change of its keys receives [`Event::HistoryLost`](crate::Event::HistoryLost), unless
+    /// it can [catch up](crate::Watch::catch_up). To make a catch-up fail too, delete a key and then
+    /// [advance](Self::advance) the clock by a day.
     pub fn forget_history(&self) {
         self.lock().store.forget_history();
     }

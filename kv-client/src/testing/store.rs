@@ -1,4 +1,5 @@
-//! The storage behind [`MemoryKv`](super::MemoryKv): its entries, their expiry times, and the change history.
+//! The storage behind [`MemoryKv`](super::MemoryKv): its entries, their expiry times, the change history, and the
+//! recent deletes.
 //!
 //! There is no background expiry task. Instead, every operation and every step of a watch first
 //! [expires](Store::expire) the keys that are due.
@@ -11,6 +12,7 @@ use std::{
 };
 
 use kv_core::{
+    cluster_settings::CATCH_UP_HOURS_DEFAULT,
     command::{
         Action, Condition, Increment, Lifetime, Mutation, RejectedWrite, Transacted, Transaction,
         transaction::TRANSACTION_BYTES_MAX,
@@ -18,10 +20,10 @@ use kv_core::{
     counter,
     error::Error as CoreError,
     level::Level,
-    range::{KeyRange, successor},
+    range::{BLOBS, KeyRange, successor},
     refusal::Refusal,
-    scan::{Found, Page, PageRequest},
-    topic::{ExpiredKey, Moment, PlannedWrite, TopicCommand, TopicResult, Wait, after_expiry},
+    scan::{Found, PAGE_ENTRIES_MAX, Page, PageRequest},
+    topic::{ExpiredKey, Moment, PlannedWrite, TOPICS, TopicCommand, TopicResult, Wait, after_expiry},
     types::{self, ClusterId, Key, LogIndex, LogTime, Term, Ttl, Value},
     watch::{Event, EventKind},
 };
@@ -37,6 +39,10 @@ use crate::model::{
 /// When the history grows larger, the oldest changes are evicted.
 const HISTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 const CHANGE_BYTES: usize = 128;
+/// How long deletes are kept for catch-ups. Their total size has the same limit as the history.
+const DELETE_RETENTION: Duration = Duration::from_hours(CATCH_UP_HOURS_DEFAULT);
+/// The prefixes under which deletes are not kept for catch-ups, as in a cluster.
+const UNRECORDED_PREFIXES: [&str; 2] = [TOPICS, BLOBS];
 
 #[derive(Debug)]
 pub(super) struct Store {
@@ -53,6 +59,13 @@ pub(super) struct Store {
     pub(super) history: VecDeque<Event>,
     history_bytes: usize,
     pub(super) histories_forgotten: u64,
+    /// The deletes and expiries after `horizon` with their times, oldest first.
+    deletes: VecDeque<(Duration, Event)>,
+    delete_bytes: usize,
+    /// The revision of the newest delete that was evicted from `deletes`.
+    horizon: Revision,
+    /// The revision of the newest delete under one of the [`UNRECORDED_PREFIXES`].
+    unrecorded: Revision,
     /// Notified when a watch may have new events, or when the next key expiry may have moved earlier.
     pub(super) changed: Arc<Notify>,
 }
@@ -76,6 +89,10 @@ impl Default for Store {
             history: VecDeque::new(),
             history_bytes: 0,
             histories_forgotten: 0,
+            deletes: VecDeque::new(),
+            delete_bytes: 0,
+            horizon: Revision(0),
+            unrecorded: Revision(0),
             changed: Arc::default(),
         }
     }
@@ -102,6 +119,7 @@ impl Store {
 
     /// Removes expired keys, and returns the time until the next key expires, if any.
     pub(super) fn expire(&mut self) -> Option<Duration> {
+        self.evict_deletes();
         loop {
             let (deadline, key) = self.deadlines.first()?.clone();
             match deadline.saturating_sub(self.now()) {
@@ -139,6 +157,40 @@ impl Store {
         self.history = VecDeque::new();
         self.history_bytes = 0;
         self.histories_forgotten += 1;
+    }
+
+    fn evict_deletes(&mut self) {
+        while let Some((time, oldest)) = self.deletes.front()
+            && (self.delete_bytes > HISTORY_BYTES_MAX || self.now().saturating_sub(*time) >= DELETE_RETENTION)
+        {
+            self.horizon = oldest.revision;
+            self.delete_bytes -= CHANGE_BYTES + oldest.bytes();
+            self.deletes.pop_front();
+        }
+    }
+
+    /// Returns the first page of a catch-up: the latest change of each key in `range` that changed after `since`, in
+    /// key order. Returns `None` if the store may have forgotten such a change.
+    pub(super) fn changed_after(&self, range: &KeyRange, since: Revision) -> Option<Vec<Event>> {
+        let overlaps = |prefix: &&str| !KeyRange::prefix(prefix.as_bytes()).and(range.clone()).is_empty();
+        if !(self.horizon..=self.revision).contains(&since)
+            || (since < self.unrecorded && UNRECORDED_PREFIXES.iter().any(overlaps))
+        {
+            return None;
+        }
+
+        let deletes = self.deletes.iter().map(|(_, event)| event);
+        let deletes = deletes.filter(|event| event.revision > since && range.contains(event.key.as_bytes())).cloned();
+        let within = self.entries.range(range.from.clone()..).take_while(|(key, _)| range.contains(key));
+        let puts = within.filter(|(_, held)| held.entry.revision > since).take(PAGE_ENTRIES_MAX).map(|(_, held)| {
+            let types::Entry { revision, value } = held.entry.clone();
+            Event { kind: EventKind::Put, key: held.key.clone(), revision, place: revision, value }
+        });
+
+        // An existing entry is newer than any delete of its key.
+        let mut latest = BTreeMap::new();
+        latest.extend(deletes.chain(puts).map(|event| (event.key.clone(), event)));
+        Some(latest.into_values().take(PAGE_ENTRIES_MAX).collect())
     }
 
     /// Returns a copy of the store that contains only the entries in `range`, and whose clock is frozen.
@@ -325,6 +377,9 @@ impl Store {
     fn record(&mut self, kind: EventKind, key: Key, value: Value) -> Revision {
         self.revision = self.revision.next();
         let event = Event { kind, key, revision: self.revision, place: self.revision, value };
+        if kind != EventKind::Put {
+            self.record_delete(&event);
+        }
         self.history_bytes += CHANGE_BYTES + event.bytes();
         self.history.push_back(event);
         while self.history_bytes > HISTORY_BYTES_MAX
@@ -333,6 +388,15 @@ impl Store {
             self.history_bytes -= CHANGE_BYTES + oldest.bytes();
         }
         self.revision
+    }
+
+    fn record_delete(&mut self, event: &Event) {
+        if UNRECORDED_PREFIXES.iter().any(|prefix| event.key.as_bytes().starts_with(prefix.as_bytes())) {
+            self.unrecorded = event.revision;
+        } else {
+            self.delete_bytes += CHANGE_BYTES + event.bytes();
+            self.deletes.push_back((self.now(), event.clone()));
+        }
     }
 
     fn now(&self) -> Duration {

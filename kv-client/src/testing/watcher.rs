@@ -1,4 +1,6 @@
 //! Watches on a [`MemoryKv`]. As in a cluster, a watch is just a position in the store's change history.
+//!
+//! A catch-up is a listing of the changed keys. If the watch falls out of the history again, that listing starts over.
 
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use kv_core::{
     range::{KeyRange, successor},
     scan::{PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageRequest, Scan},
     types::{Revision, Value},
-    watch::{Event, EventKind, News, PROGRESS_MICROS, Start, WatchToken},
+    watch::{Event, EventKind, News, PROGRESS_MICROS, Start, WatchOptions, WatchToken},
 };
 use tokio::time::{Instant, timeout};
 
@@ -20,27 +22,31 @@ use crate::model::{
 
 struct Watcher {
     range: KeyRange,
-    keys_only: bool,
+    options: WatchOptions,
     /// The revision up to which all changes have been delivered.
     after: Revision,
-    /// The key at which the watch's initial listing of existing keys resumes, or `None` if no listing is in progress.
+    /// The key at which the watch's initial listing or catch-up resumes, or `None` if neither is in progress.
     unlisted: Option<Bytes>,
+    /// Set during a catch-up, which lists the keys that changed after this revision.
+    since: Option<Revision>,
+    /// Whether the watch resumed during a catch-up, and has yet to report that.
+    is_resuming_catch_up: bool,
 }
 
 /// Starts a watch. Returns its initial token and the stream of updates that follow it.
 pub(super) fn follow(kv: MemoryKv, store: &mut Store, subscription: Subscription) -> Result<(WatchToken, Feed)> {
-    let Subscription { range, start, keys_only } = subscription;
+    let Subscription { range, start, options } = subscription;
     store.expire();
-    let (after, unlisted) = match start {
-        Start::Now => (store.revision, None),
-        Start::Initial => (store.revision, Some(range.from.clone())),
+    let (after, unlisted, since) = match start {
+        Start::Now => (store.revision, None, None),
+        Start::Initial => (store.revision, Some(range.from.clone()), None),
         Start::After(token) => {
             token.check(store.cluster, &range)?;
             let (after, unlisted) = token.first_place();
-            (after.unwrap_or_default(), unlisted.cloned())
+            (after.unwrap_or_default(), unlisted.cloned(), token.first_since())
         }
     };
-    let watcher = Watcher { range, keys_only, after, unlisted };
+    let watcher = Watcher { range, options, after, unlisted, since, is_resuming_catch_up: since.is_some() };
     let token = watcher.token(store);
     let feed =
         stream::unfold((kv, watcher), |(kv, mut watcher)| async { Some((Ok(watcher.next(&kv).await), (kv, watcher))) });
@@ -70,24 +76,26 @@ impl Watcher {
     }
 
     fn token(&self, store: &Store) -> WatchToken {
-        WatchToken::at(store.cluster, &self.range, self.after, self.unlisted.clone())
+        let at = |unlisted| WatchToken::at(store.cluster, &self.range, self.after, unlisted);
+        match (self.since, self.unlisted.clone()) {
+            (Some(since), Some(unlisted)) => at(None).catching_up(since, unlisted),
+            (_, unlisted) => at(unlisted),
+        }
     }
 
     /// Returns the watch's next update, if any, and advances its position past that update.
     fn next_update(&mut self, store: &Store) -> Option<News> {
+        if std::mem::take(&mut self.is_resuming_catch_up) {
+            return Some(if self.options.catch_up { News::CatchingUp } else { self.restart_listing(store) });
+        }
+
         let behind = store.revision.0.checked_sub(self.after.0).and_then(|behind| usize::try_from(behind).ok());
         let Some(first) = behind.and_then(|behind| store.history.len().checked_sub(behind)) else {
-            self.after = store.revision;
-            self.unlisted = Some(self.range.from.clone());
-            return Some(News::HistoryLost);
+            return self.skip_missing_history(store);
         };
         let known = self.range.clone().and(KeyRange { from: Bytes::new(), to: self.unlisted.clone() });
         let changes = store.history.range(first..).filter(|change| known.contains(change.key.as_bytes()));
-        let shown = |change: &Event| Event {
-            value: if self.keys_only { Value::default() } else { change.value.clone() },
-            ..change.clone()
-        };
-        let changes: Vec<_> = changes.take(PAGE_ENTRIES_MAX).map(shown).collect();
+        let changes: Vec<_> = changes.take(PAGE_ENTRIES_MAX).map(|change| self.shown(change)).collect();
         if let Some(last) = changes.last() {
             self.after = last.revision;
             return Some(News::Events(changes));
@@ -96,11 +104,54 @@ impl Watcher {
         let unlisted = self.unlisted.clone()?;
         // Tokens between listed entries are derived from the preceding token, so first emit a token that has the
         // current revision.
-        Some(if has_moved { News::Events(Vec::new()) } else { self.list(store, unlisted) })
+        Some(match self.since {
+            _ if has_moved => News::Events(Vec::new()),
+            Some(since) => self.list_changed(store, unlisted, since),
+            None => self.list(store, unlisted),
+        })
+    }
+
+    fn shown(&self, change: &Event) -> Event {
+        Event { value: if self.options.keys_only { Value::default() } else { change.value.clone() }, ..change.clone() }
+    }
+
+    /// Moves a watch whose position has left the history to the current revision. Returns `None` if it missed nothing.
+    fn skip_missing_history(&mut self, store: &Store) -> Option<News> {
+        let since = self.since.unwrap_or(self.after);
+        let is_initial_listing = self.unlisted.is_some() && self.since.is_none();
+        self.after = store.revision;
+        match store.changed_after(&self.range, since).filter(|_| !is_initial_listing) {
+            Some(changed) if changed.is_empty() && self.since.is_none() => None,
+            Some(_) if self.options.catch_up => {
+                self.unlisted = Some(self.range.from.clone());
+                Some(if self.since.replace(since).is_none() { News::CatchingUp } else { News::Events(Vec::new()) })
+            }
+            _ => Some(self.restart_listing(store)),
+        }
+    }
+
+    fn restart_listing(&mut self, store: &Store) -> News {
+        self.after = store.revision;
+        self.unlisted = Some(self.range.from.clone());
+        self.since = None;
+        News::HistoryLost
+    }
+
+    fn list_changed(&mut self, store: &Store, from: Bytes, since: Revision) -> News {
+        let Some(changed) = store.changed_after(&KeyRange { from, ..self.range.clone() }, since) else {
+            return self.restart_listing(store);
+        };
+        self.unlisted = changed.last().map(|last| successor(last.key.as_bytes()));
+        if changed.is_empty() {
+            self.since = None;
+            return News::CaughtUp;
+        }
+        News::Events(changed.iter().map(|change| self.shown(change)).collect())
     }
 
     fn list(&mut self, store: &Store, from: Bytes) -> News {
-        let scan = Scan { range: KeyRange { from, ..self.range.clone() }, reverse: false, keys_only: self.keys_only };
+        let scan =
+            Scan { range: KeyRange { from, ..self.range.clone() }, reverse: false, keys_only: self.options.keys_only };
         let request = PageRequest {
             scan,
             arc: self.range.arc(),

@@ -79,7 +79,7 @@ fn parse_value(setting: Setting, text: &str) -> Result<u64, String> {
             position(text, &LEADER_MODES).map_err(|_| format!("write `{}`", LEADER_MODES.join("` or `")))? as u64
         }
         Setting::RepairPaused => position(text, &SWITCHES).map_err(advise)? as u64 % 2,
-        Setting::MoveBytesPerSecond | Setting::SplitBytes => parse_bytes(setting, text)?,
+        Setting::MoveBytesPerSecond | Setting::SplitBytes | Setting::CatchUpBytes => parse_bytes(setting, text)?,
         Setting::SlowMs => whole_millis(text)?,
         Setting::RepairMinutes => whole_minutes(text)?,
         // A comma or a period could be a decimal or a thousands separator, so it is rejected, as in flags.
@@ -98,6 +98,7 @@ fn parse_bytes(setting: Setting, text: &str) -> Result<u64, String> {
         }
         Ok(bytes) => Ok(bytes),
         Err(NotSize::OtherUnit { nearest }) => Err(advise_nearest(setting, nearest)),
+        Err(NotSize::TooGreat) if setting == Setting::CatchUpBytes => Err("write a smaller size".to_owned()),
         Err(NotSize::TooGreat) => Err("`0` means no limit".to_owned()),
         Err(why @ NotSize::Malformed) => Err(why.to_string()),
     }
@@ -121,7 +122,7 @@ pub(crate) fn format_value(setting: Setting, value: u64, map: &ShardMap) -> Stri
             zone.map_or("a zone that has no node".to_owned(), |zone| kv_common::text::shown(zone.as_bytes()))
         }
         Setting::RepairPaused => (value != 0).to_string(),
-        Setting::MoveBytesPerSecond | Setting::SplitBytes => exact_size(value),
+        Setting::MoveBytesPerSecond | Setting::SplitBytes | Setting::CatchUpBytes => exact_size(value),
         _ => value.to_string(),
     }
 }
@@ -216,6 +217,8 @@ mod tests {
             ("repair-paused", "ture", "`true`"),
             ("leaders", "one", "`spread` or `gathered`"),
             ("slow-ms", "2m", "`60000`"),
+            ("catch-up-hours", "10000", "`8760`"),
+            ("catch-up-bytes", "1KiB", "`64KiB`"),
             ("log-level", "warning\u{1b}", "`warn`"),
         ] {
             let error = read(name, value).unwrap_err();

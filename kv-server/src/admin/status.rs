@@ -163,5 +163,8 @@ fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
         trouble: describe_problem(shard),
         data_bytes: Some(shard.data_bytes),
         restoring: shard.restoring,
+        catch_up_seconds: shard.catch_up_seconds,
+        is_catch_up_cut_short: shard.is_catch_up_cut_short,
+        deletion_bytes: shard.deletion_bytes,
     }
 }

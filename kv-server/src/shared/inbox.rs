@@ -321,11 +321,19 @@ mod tests {
     #[test]
     fn long_polls_do_not_make_a_node_busy() {
         let inbox = Inbox::default();
-        let (range, after, generation, unlisted, keys_only) = Default::default();
+        let (range, after, generation, unlisted, keys_only, catch_up, since) = Default::default();
         let arc = Arc { first: Position(0), last: Position(0) };
         let mut poll = request();
-        poll.1.operation =
-            Operation::Changes(Box::new(ChangesRequest { range, arc, after, generation, unlisted, keys_only }));
+        poll.1.operation = Operation::Changes(Box::new(ChangesRequest {
+            range,
+            arc,
+            after,
+            generation,
+            unlisted,
+            keys_only,
+            catch_up,
+            since,
+        }));
         assert!(inbox.push_requests([request(), poll, request()]).is_ok());
         assert_eq!(inbox.activity(), 2);
     }

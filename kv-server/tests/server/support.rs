@@ -130,3 +130,16 @@ pub(crate) fn copy(from: &Path, to: &Path) {
         }
     }
 }
+
+/// Waits until every data shard has reached the feature level at which it records deletes for catch-ups. Each node must
+/// have a replica of the meta shard.
+pub(crate) async fn until_deletes_are_recorded(cluster: &TestCluster) {
+    for node in cluster.nodes() {
+        until(async || {
+            let text = http_get(cluster, node, "/metrics").await;
+            let recording = text.matches("kv_shard_catch_up_seconds{").count();
+            recording > 0 && recording + 1 == text.matches("kv_shard_leads{").count()
+        })
+        .await;
+    }
+}

@@ -5,7 +5,7 @@ use kv_core::{
     error::{Error, Outcome},
     range::KeyRange,
     types::{Generation, Key, Revision, ShardId, Value},
-    watch::{Changes, ChangesRequest, Event, EventKind, News, Start, WatchToken},
+    watch::{Changes, ChangesRequest, Event, EventKind, News, Start, WatchOptions, WatchToken},
 };
 
 use super::{
@@ -17,18 +17,18 @@ use super::{
 use crate::v1;
 
 /// Encodes a request to start a watch, for a stream that carries no other watches.
-pub fn watch_to_wire(range: &KeyRange, start: &Start, keys_only: bool) -> v1::WatchRequest {
+pub fn watch_to_wire(range: &KeyRange, start: &Start, options: WatchOptions) -> v1::WatchRequest {
     v1::WatchRequest {
-        generations: true,
         id: 1,
-        cancel: false,
         range: Some(range_to_wire(range)),
         after: match start {
             Start::After(token) => token.encode(),
             Start::Now | Start::Initial => Bytes::new(),
         },
         initial: *start == Start::Initial,
-        keys_only,
+        keys_only: options.keys_only,
+        catch_up: options.catch_up,
+        ..Default::default()
     }
 }
 
@@ -49,6 +49,8 @@ pub fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::WatchRespons
         News::Events(events) => (v1::WatchNews::Events, events_to_wire(events)),
         News::HistoryLost => (v1::WatchNews::HistoryLost, Vec::new()),
         News::Synced => (v1::WatchNews::Synced, Vec::new()),
+        News::CatchingUp => (v1::WatchNews::CatchingUp, Vec::new()),
+        News::CaughtUp => (v1::WatchNews::CaughtUp, Vec::new()),
     };
     v1::WatchResponse { id, news: news.into(), events, token: token.encode(), error: None, denied: false }
 }
@@ -68,6 +70,8 @@ pub fn news_from_wire(response: v1::WatchResponse) -> Option<Result<(News, Watch
         v1::WatchNews::Events => News::Events(response.events.into_iter().map(event_from_wire).collect::<Option<_>>()?),
         v1::WatchNews::HistoryLost => News::HistoryLost,
         v1::WatchNews::Synced => News::Synced,
+        v1::WatchNews::CatchingUp => News::CatchingUp,
+        v1::WatchNews::CaughtUp => News::CaughtUp,
         v1::WatchNews::Failed | v1::WatchNews::Unspecified => {
             return Some(Err(match response.error? {
                 detail if response.denied => Error::denied(detail.message),
@@ -87,11 +91,17 @@ pub fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesRequest {
         generation: Generation::number(request.generation),
         unlisted: request.unlisted,
         keys_only: request.keys_only,
+        catch_up: request.catch_up,
+        since: request.since.map(|since| since.0),
     }
 }
 
 /// Decodes a long-poll request for one shard's changes.
 pub fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesRequest, Error> {
+    if request.since.is_some() && !(request.catch_up && request.unlisted.is_some()) {
+        return Err(Error::invalid("`since` continues a catch-up, so it requires `catch_up` and `unlisted`"));
+    }
+
     Ok(ChangesRequest {
         range: range_from_wire(request.range)?,
         arc: positions_from_wire(request.arc)?,
@@ -99,6 +109,8 @@ pub fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesR
         generation: Generation::of(request.generation),
         unlisted: request.unlisted.map(bound_from_wire).transpose()?,
         keys_only: request.keys_only,
+        catch_up: request.catch_up,
+        since: request.since.map(Revision),
     })
 }
 
@@ -113,23 +125,34 @@ pub fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesResponse {
         revision: changes.revision.0,
         generation: Generation::number(changes.generation),
         changes: events_to_wire(changes.changes),
+        missed_after: changes.missed_after.map(|missed| missed.0),
         listed: events_to_wire(changes.listed),
         unlisted: changes.unlisted,
     }
 }
 
 /// Decodes one shard's changes. Returns `None` if the replica does not have the requested history, and fails if the
-/// response is not valid for `range`.
-pub fn changes_from_wire(response: v1::ChangesResponse, range: &KeyRange) -> Result<Option<Box<Changes>>, Error> {
+/// response is not valid for `request`.
+pub fn changes_from_wire(
+    response: v1::ChangesResponse,
+    request: &ChangesRequest,
+) -> Result<Option<Box<Changes>>, Error> {
     if response.lost {
         return Ok(None);
     }
 
-    let events = |events: Vec<v1::Event>, are_listed: bool| {
+    // A caller that doesn't allow a catch-up would overlook the missed changes.
+    if response.missed_after.is_some() && !(request.catch_up && response.changes.is_empty()) {
+        return Err(unexpected_answer());
+    }
+
+    // An initial listing has only existing entries, and a catch-up only puts, deletes and expiries.
+    let is_catch_up = request.since.is_some() || response.missed_after.is_some();
+    let events = |events: Vec<v1::Event>, are_existing: bool| {
         let fits = |event: &Event| {
-            range.contains(event.key.as_bytes())
+            request.range.contains(event.key.as_bytes())
                 && event.revision.0 <= response.revision
-                && (event.kind == EventKind::Exists) == are_listed
+                && (event.kind == EventKind::Exists) == are_existing
         };
         events
             .into_iter()
@@ -144,7 +167,8 @@ pub fn changes_from_wire(response: v1::ChangesResponse, range: &KeyRange) -> Res
         revision: Revision(response.revision),
         generation: Generation::of(response.generation),
         changes: events(response.changes, false)?,
-        listed: events(response.listed, true)?,
+        missed_after: response.missed_after.map(Revision),
+        listed: events(response.listed, !is_catch_up)?,
         unlisted: response.unlisted.map(bound_from_wire).transpose().map_err(|_| unexpected_answer())?,
     })))
 }

@@ -34,6 +34,12 @@ impl<'a> Evidence<'a> {
         self.answers.iter().filter_map(|(node, answer)| Some((*node, answer.status.vitals.as_ref()?)))
     }
 
+    /// Returns the status of every replica that leads its shard.
+    pub(super) fn leaders(&self) -> impl Iterator<Item = &'a v1::ShardStatus> {
+        let replicas = self.answers.values().copied().flat_map(|answer| &answer.status.shards);
+        replicas.filter(|replica| replica.role() == v1::ReplicaRole::Leader)
+    }
+
     /// Finds the nodes for which `symptom` returns a value. Returns their formatted names and the greatest (worst)
     /// value, or `None` if no node is affected.
     pub(super) fn nodes_with<T: PartialOrd>(&self, symptom: impl Fn(&'a Node) -> Option<T>) -> Option<(String, T)> {

@@ -67,6 +67,7 @@ impl Finding {
         "hot-shard",
         "leader-busy",
         "indivisible-shard",
+        "catch-up",
         "capacity",
         "restarts",
         "broken-connections",

@@ -1,4 +1,4 @@
-//! Checks for routine maintenance: certificates, backups, upgrades and load distribution.
+//! Checks for routine maintenance: certificates, backups, upgrades, load distribution and the retention of deletes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use super::{
 use crate::admin::format::{node_names, shard_names, span};
 
 pub(super) const CHECKS: &[Check] =
-    &[certificates, backup, versions, repairs, hot_shard, busy_leader, indivisible_shards];
+    &[certificates, backup, versions, repairs, hot_shard, busy_leader, indivisible_shards, catch_up];
 
 /// A certificate is reported if it expires within this many days. Nodes use the same threshold for the warning that
 /// they log.
@@ -151,4 +151,20 @@ fn indivisible_shards(evidence: &Evidence<'_>) -> Option<Finding> {
     let advice = "Most likely one hash tag or topic partition holds it, and a split can't divide that. Spread the keys \
                   over more tags, or raise `split-bytes`. `kv shard split` still splits it.";
     (!shards.is_empty()).then(|| Finding::warning("indivisible-shard", what, advice))
+}
+
+/// Checks for shards that keep their deletes for less than `catch-up-hours`, because they exceed `catch-up-bytes`.
+fn catch_up(evidence: &Evidence<'_>) -> Option<Finding> {
+    let cut_short = evidence.leaders().filter(|leader| leader.is_catch_up_cut_short);
+    let windows: BTreeMap<_, _> =
+        cut_short.filter_map(|leader| Some((ShardId(leader.shard), leader.catch_up_seconds?))).collect();
+
+    let what = format!(
+        "Watches can catch up on as little as {} in {}, because so many keys are deleted",
+        span(*windows.values().min()?),
+        shard_names(&Vec::from_iter(windows.keys().copied()))
+    );
+    let advice = "A watch that is offline for longer must list all keys again. Raise the limit with \
+                  `kv config set catch-up-bytes SIZE`, or lower `catch-up-hours` if that time is enough.";
+    Some(Finding::warning("catch-up", what, advice))
 }

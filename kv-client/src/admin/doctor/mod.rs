@@ -52,6 +52,9 @@ pub struct Checkup {
     pub findings: Vec<Finding>,
     /// A forecast of how long the disks will last.
     pub capacity: Capacity,
+    /// A lower bound on how far back a watch can [catch up](crate::Watch::catch_up) in every shard, in seconds. `None`
+    /// if no shard leader reports it.
+    pub catch_up_seconds: Option<u64>,
     /// The cluster state on which the findings are based.
     pub detail: ClusterDetail,
 }
@@ -102,7 +105,8 @@ impl Checkup {
         let mut findings: Vec<_> =
             checks.iter().filter_map(|check| check(&evidence)).chain(capacity.finding()).collect();
         findings.sort_by_key(|finding| Reverse(finding.severity));
-        Self { findings, capacity, detail }
+        let catch_up_seconds = evidence.leaders().filter_map(|leader| leader.catch_up_seconds).min();
+        Self { findings, capacity, catch_up_seconds, detail }
     }
 }
 

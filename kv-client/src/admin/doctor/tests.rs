@@ -129,6 +129,22 @@ fn advice_for<'a>(checkup: &'a Checkup, id: &str) -> &'a str {
 }
 
 #[test]
+fn a_shard_whose_deletes_exceed_their_budget_is_reported_with_its_window() {
+    let checkup = |is_catch_up_cut_short| {
+        checkup_with(Standing::Active, |mut status| {
+            let replica = &mut status.shards[1];
+            replica.set_role(v1::ReplicaRole::Leader);
+            replica.catch_up_seconds = Some(600);
+            replica.is_catch_up_cut_short = is_catch_up_cut_short;
+            Ok(status)
+        })
+    };
+    assert_eq!(checkup(false).catch_up_seconds, Some(600));
+    assert!(checkup(false).findings.iter().all(|finding| finding.id != "catch-up"));
+    assert!(advice_for(&checkup(true), "catch-up").contains("catch-up-bytes"));
+}
+
+#[test]
 fn a_node_that_is_back_is_not_called_dead_and_needs_no_replacement() {
     let checkup = checkup_with(Standing::Dead, Ok);
     assert_eq!(checkup.findings, checkup_with(Standing::Active, Ok).findings);

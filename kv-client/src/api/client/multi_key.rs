@@ -63,7 +63,8 @@ impl Client {
     /// Changes to a key are delivered exactly once and in order, even across node failures, replica moves and shard
     /// splits. There is no ordering between changes on different shards. If the cluster no longer has the changes that
     /// the watch needs, the watch yields [`Event::HistoryLost`](crate::Event::HistoryLost). If an unreachable replica
-    /// may still have those changes, the watch first waits 30 s for that replica to come back.
+    /// may still have those changes, the watch first waits 30 s for that replica to come back. A consumer that only
+    /// needs the latest state of each key should set [`Watch::catch_up`], so that it can resume after a day offline.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

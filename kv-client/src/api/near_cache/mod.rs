@@ -168,8 +168,16 @@ impl NearCache {
     }
 
     async fn run_query(&self, Query { arc, after, .. }: Query) -> Reply {
-        let request =
-            ChangesRequest { range: self.range.clone(), arc, after, generation: None, unlisted: None, keys_only: true };
+        let request = ChangesRequest {
+            range: self.range.clone(),
+            arc,
+            after,
+            generation: None,
+            unlisted: None,
+            keys_only: true,
+            catch_up: false,
+            since: None,
+        };
         match self.cluster.changes(&request, Instant::now() + DEADLINE_DEFAULT).await {
             Ok(Some(changes)) => Reply::Changes(changes),
             Ok(None) => Reply::HistoryLost,

@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
-use kv_core::watch::{self, EventKind, News, Start};
+use kv_core::watch::{self, EventKind, News, Start, WatchOptions};
 
 use super::Call;
 use crate::{
@@ -40,13 +40,13 @@ pub struct Watch {
     keys: Keys,
     after: Option<WatchToken>,
     initial: bool,
-    keys_only: bool,
+    options: WatchOptions,
     deadline: Option<Duration>,
 }
 
 impl Watch {
     pub(crate) fn new(backend: Backend, keys: Keys) -> Self {
-        Self { backend, keys, after: None, initial: false, keys_only: false, deadline: None }
+        Self { backend, keys, after: None, initial: false, options: WatchOptions::default(), deadline: None }
     }
 
     /// Starts the watch with an [`Event::Exists`] for each existing key, followed by [`Event::Synced`]. This option is
@@ -64,7 +64,38 @@ impl Watch {
 
     /// Omits values from events. Every entry has an empty value.
     pub fn keys_only(mut self) -> Self {
-        self.keys_only = true;
+        self.options.keys_only = true;
+        self
+    }
+
+    /// Lets the watch catch up if its position has left the nodes' in-memory history, for example after a restart of
+    /// the cluster. It then receives the latest change of each changed key between [`Event::CatchingUp`] and
+    /// [`Event::CaughtUp`], instead of [`Event::HistoryLost`] and a listing of all keys.
+    ///
+    /// By default, a watch can catch up on the last 24 hours, unless a shard deletes more keys than the cluster setting
+    /// `catch-up-bytes` allows for. `HistoryLost` remains possible beyond that time, after a recovery or a restore,
+    /// during the initial listing, and if a watched topic or blob had deletes. The token doesn't record this option, so
+    /// set it again when resuming.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let kv = kv_client::testing::MemoryKv::new();
+    /// # let client = kv.client();
+    /// use kv_client::Event;
+    ///
+    /// let saved = client.watch_prefix("doc/").await?.token();
+    /// client.put("doc/1", "draft").await?;
+    /// client.put("doc/1", "final").await?;
+    /// kv.forget_history();
+    ///
+    /// let mut watching = client.watch_prefix("doc/").after(saved).catch_up().await?;
+    /// assert_eq!(watching.next().await.transpose()?, Some(Event::CatchingUp));
+    /// assert!(matches!(watching.next().await, Some(Ok(Event::Put(entry))) if entry.value == "final"));
+    /// assert_eq!(watching.next().await.transpose()?, Some(Event::CaughtUp));
+    /// # Ok(()) }
+    /// ```
+    pub fn catch_up(mut self) -> Self {
+        self.options.catch_up = true;
         self
     }
 
@@ -88,7 +119,7 @@ impl Watch {
             None if self.initial => Start::Initial,
             None => Start::Now,
         };
-        let subscription = Subscription { range, start, keys_only: self.keys_only };
+        let subscription = Subscription { range, start, options: self.options };
         let (position, feed) = self.backend.subscribe(subscription, self.deadline).await?;
         Ok(Watching {
             backend: self.backend,
@@ -96,6 +127,7 @@ impl Watch {
             position,
             events: VecDeque::new(),
             batch_end_token: None,
+            is_catching_up: false,
         })
     }
 }
@@ -135,11 +167,22 @@ pub enum Event {
     /// seconds.
     Progress(WatchToken),
     /// The watch missed changes that no replica retains any more. It recovers by listing all existing keys again,
-    /// followed by [`Event::Synced`].
+    /// followed by [`Event::Synced`]. This also ends a catch-up.
+    ///
+    /// If the latest change of each key is enough, set [`Watch::catch_up`], which usually avoids the listing.
     HistoryLost,
     /// The listing of existing keys is complete. Any key that has not appeared in an event since the watch started (or
     /// since the last [`Event::HistoryLost`]) doesn't exist.
     Synced,
+    /// The watch's position has left the in-memory history, and [`Watch::catch_up`] is set. Until [`Event::CaughtUp`],
+    /// each changed key arrives with its latest put, delete or expiry, and earlier changes may be omitted.
+    ///
+    /// A key never goes backwards, but an event may be repeated, and a delete may name a key that the watch never
+    /// reported. A watch that resumes from a token saved during a catch-up starts with this event.
+    CatchingUp,
+    /// The catch-up is complete, and every change is delivered again. This doesn't mean that all shards are current:
+    /// another shard may start a new catch-up.
+    CaughtUp,
 }
 
 impl From<watch::Event> for Event {
@@ -166,8 +209,9 @@ impl From<watch::Event> for Event {
 /// another 5 s.
 ///
 /// A watch that isn't being read doesn't block anything else, and buffers at most one response plus 256 KiB of network
-/// data. If it falls behind the change history that the cluster retains, it receives [`Event::HistoryLost`]. Changes to
-/// unwatched keys rarely cause this. A node that just started only retains the changes since its last checkpoint.
+/// data. If it falls behind the change history that the cluster retains, it receives [`Event::HistoryLost`], unless
+/// it can [catch up](Watch::catch_up). Changes to unwatched keys rarely cause this. A node that just started only
+/// retains the changes since its last checkpoint.
 #[must_use = "the watch ends when it is dropped"]
 pub struct Watching {
     /// Has the prefix to remove from the keys, and keeps the client's shard map refreshed while the watch runs.
@@ -179,6 +223,8 @@ pub struct Watching {
     /// of them.
     events: VecDeque<watch::Event>,
     batch_end_token: Option<watch::WatchToken>,
+    /// Whether `CatchingUp` was yielded and the catch-up hasn't ended yet.
+    is_catching_up: bool,
 }
 
 impl Watching {
@@ -221,6 +267,9 @@ impl Stream for Watching {
                 return Poll::Ready(Some(Ok(event)));
             }
             let Some((news, behind)) = ready!(self.feed.poll_next_unpin(context)?) else { return Poll::Ready(None) };
+            if matches!(news, News::CaughtUp | News::HistoryLost) {
+                self.is_catching_up = false;
+            }
             let event = match news {
                 News::Events(events) if !events.is_empty() => {
                     self.events = events.into();
@@ -230,6 +279,9 @@ impl Stream for Watching {
                 News::Events(_) => Some(Event::Progress(WatchToken::of(&behind))),
                 News::HistoryLost => Some(Event::HistoryLost),
                 News::Synced => Some(Event::Synced),
+                // The feed repeats this marker if it fails over to another node during a catch-up.
+                News::CatchingUp => (!std::mem::replace(&mut self.is_catching_up, true)).then_some(Event::CatchingUp),
+                News::CaughtUp => Some(Event::CaughtUp),
                 // The feed resumed, which isn't reported to the caller.
                 News::Started => None,
             };

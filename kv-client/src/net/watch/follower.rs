@@ -208,8 +208,8 @@ impl Follower {
 
     async fn begin(&mut self, connection: Arc<Connection>) -> Result<(News, WatchToken)> {
         let channel = connection.channel.clone().await.map_err(|reason| self.not_connected(&connection, &reason))?;
-        let Subscription { range, start, keys_only } = &self.subscription;
-        let request = self.cluster.dialer.request(stream::iter([watch_to_wire(range, start, *keys_only)]));
+        let Subscription { range, start, options } = &self.subscription;
+        let request = self.cluster.dialer.request(stream::iter([watch_to_wire(range, start, *options)]));
         let opened = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).watch(request).await;
         let responses = opened.map_err(|status| status_error(&connection, &status))?.into_inner();
 
@@ -230,9 +230,9 @@ impl Follower {
         let response =
             response.ok_or_else(|| broken_connection_error(&call.connection, "the node closed the watch"))?;
         let (news, token) = convert::news(response).inspect_err(|_| self.failures.was_cancelled_by_server = true)?;
-        // A node resumes a watch from a token without contacting any shard, so `Started` alone doesn't show that the
-        // watch works.
-        if news != News::Started
+        // A node resumes a watch from a token without contacting any shard, so `Started` and a repeated `CatchingUp`
+        // don't show that the watch works.
+        if !matches!(news, News::Started | News::CatchingUp)
             && (!self.failures.was_cancelled_by_server || call.began.elapsed() >= SERVER_CANCEL_TIMEOUT)
         {
             self.failures = FailureState::default();

@@ -124,6 +124,8 @@ impl<'a> Told<'a> {
             Event::Progress(_) => bare("progress"),
             Event::HistoryLost => bare("history-lost"),
             Event::Synced => bare("synced"),
+            Event::CatchingUp => bare("catching-up"),
+            Event::CaughtUp => bare("caught-up"),
         }
     }
 
@@ -141,6 +143,8 @@ impl<'a> Told<'a> {
             return match kind {
                 "history-lost" => format!("{kind}  changes were missed; all keys that exist follow"),
                 "synced" => format!("{kind:7}  all keys that exist are listed"),
+                "catching-up" => format!("{kind}  changes were missed; the latest change of each changed key follows"),
+                "caught-up" => format!("{kind}  every change follows again"),
                 _ => kind.to_owned(),
             };
         };

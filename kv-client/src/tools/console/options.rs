@@ -180,6 +180,9 @@ pub struct Watch {
     /// List the existing keys before watching for changes
     #[arg(long, conflicts_with = "after")]
     pub initial: bool,
+    /// After missing changes, print the latest change of each changed key instead of listing all keys
+    #[arg(long)]
+    pub catch_up: bool,
     /// Print only keys, without their values
     #[arg(long)]
     pub keys_only: bool,
@@ -201,6 +204,9 @@ impl Watch {
         }
         if self.initial {
             watch = watch.initial();
+        }
+        if self.catch_up {
+            watch = watch.catch_up();
         }
         if self.keys_only {
             watch = watch.keys_only();

@@ -1,5 +1,6 @@
 //! Tests the long-running commands `kv watch` and `kv lock`.
 
+use kv_server::testing::{TestCluster, until};
 use nix::sys::signal::Signal;
 
 use crate::cli_data::{Cluster, json};
@@ -125,4 +126,35 @@ fn a_command_that_is_stopped_keeps_the_lock_until_its_children_have_ended() {
     assert!(holder.line().starts_with(&format!("process {}", holder.child.id())));
     assert_eq!(holder.wait_for_exit().0, 128 + 15);
     assert_eq!(cluster.kv("get job").code, 3, "it is released");
+}
+
+#[test]
+fn a_watch_catches_up_and_lost_history_suggests_that() {
+    let cluster = Cluster::of(TestCluster::start_with(1, None, |config| {
+        config.shards = 1;
+        config.settings.raise_ticks = 20;
+        config.settings.watch_history_bytes = 10_000;
+    }));
+    let token = cluster.runtime.block_on(async {
+        let client = cluster.nodes.client().await.unwrap();
+        until(async || client.admin().checkup().await.ok().and_then(|checkup| checkup.catch_up_seconds)).await;
+        let token = client.watch_prefix("w/").await.unwrap().token();
+        client.put("w/a", "1").await.unwrap();
+        until(async || {
+            client.put("other", vec![0; 50_000]).await.unwrap();
+            let mut watching = client.watch_prefix("w/").after(token.clone()).await.unwrap();
+            matches!(watching.next().await, Some(Ok(kv_client::Event::HistoryLost)))
+        })
+        .await;
+        token
+    });
+
+    let watch = cluster.spawn(&format!("watch w/ --after {token} --catch-up"), None);
+    assert_eq!([(); 3].map(|()| watch.line()), ["catching-up", "put\tw/a\t1", "caught-up"]);
+
+    let watch = cluster.spawn(&format!("watch w/ --after {token}"), None);
+    assert_eq!(watch.line(), "history-lost");
+    watch.signal(Signal::SIGTERM);
+    let (_, err) = watch.wait_for_exit();
+    assert!(err.contains("--catch-up"), "{err}");
 }

@@ -144,6 +144,41 @@ async fn a_watch_that_falls_behind_the_history_lists_all_keys_again() {
     assert_eq!([next().await, next().await], [Event::HistoryLost, Event::Synced]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_watch_catches_up_on_the_latest_changes_for_a_day() {
+    let kv = MemoryKv::new();
+    let client = kv.client().prefixed("app/").unwrap();
+    for key in ["deleted", "put", "unchanged"] {
+        client.put(key, "old").await.unwrap();
+    }
+    let token = client.watch(..).await.unwrap().token();
+    let mut quiet = client.watch_prefix("unchanged").await.unwrap();
+    client.put("expired", "v").ttl(HOUR).await.unwrap();
+    client.delete("deleted").await.unwrap();
+    client.delete("put").await.unwrap();
+    client.put("put", "new").await.unwrap();
+    kv.advance(HOUR);
+    kv.forget_history();
+    assert_matches!(quiet.next().await, Some(Ok(Event::Progress(_))));
+
+    let mut watching = client.watch(..).after(token.clone()).catch_up().await.unwrap();
+    assert_matches!(watching.next().await, Some(Ok(Event::CatchingUp)));
+    assert_matches!(watching.next().await, Some(Ok(Event::Delete { key, .. })) if key == "deleted");
+    let mut without_option = client.watch(..).after(watching.token()).await.unwrap();
+    assert_matches!(without_option.next().await, Some(Ok(Event::HistoryLost)));
+
+    let mut resumed = client.watch(..).after(watching.token()).catch_up().await.unwrap();
+    let mut next = async || resumed.next().await.unwrap().unwrap();
+    assert_eq!(next().await, Event::CatchingUp);
+    assert_matches!(next().await, Event::Expired { key, .. } if key == "expired");
+    assert_matches!(next().await, Event::Put(entry) if entry.value == "new");
+    assert_eq!(next().await, Event::CaughtUp);
+
+    kv.advance(24 * HOUR);
+    let mut late = client.watch(..).after(token).catch_up().await.unwrap();
+    assert_matches!(late.next().await, Some(Ok(Event::HistoryLost)));
+}
+
 #[tokio::test]
 async fn a_contender_recognizes_its_own_put_or_waits_it_out() {
     let kv = MemoryKv::new();

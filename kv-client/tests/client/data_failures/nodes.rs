@@ -101,6 +101,26 @@ async fn a_watch_leaves_a_silent_node_and_reports_a_long_failure_without_ending(
 }
 
 #[tokio::test]
+async fn a_watched_map_publishes_a_catch_up_when_it_is_complete() {
+    for (is_complete, revision) in [(false, 1), (true, 2)] {
+        let cluster = Cluster::start(1);
+        let id = ClusterId(cluster.store.lock().id);
+        let news = |news: v1::WatchNews| v1::WatchResponse { news: news.into(), ..started(id, 1) };
+        let denied = || failed(v1::ErrorKind::Invalid, true);
+        let last = if is_complete { v1::WatchNews::CaughtUp } else { v1::WatchNews::Events };
+        cluster.store.lock().watches.extend([
+            vec![started(id, 0), puts(id, 1, 1), news(v1::WatchNews::Synced)],
+            vec![started(id, 1), news(v1::WatchNews::CatchingUp), puts(id, 2, 2), news(last), denied()],
+            vec![denied()],
+        ]);
+        let mut map = with_timeout(cluster.client().await.watched_map("")).await.unwrap();
+        while with_timeout(map.changed()).await.is_ok() {}
+        assert_eq!(map.get("a").unwrap().revision, Revision(revision));
+        assert!(cluster.store.lock().watched.iter().all(|(_, request)| request.catch_up));
+    }
+}
+
+#[tokio::test]
 async fn a_watched_map_never_shows_half_a_listing() {
     let cluster = Cluster::start(1);
     let id = ClusterId(cluster.store.lock().id);

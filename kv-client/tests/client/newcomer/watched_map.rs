@@ -67,3 +67,23 @@ async fn it_survives_an_outage() -> kv_client::Result<()> {
     assert_eq!(keys(&map), ["a", "b"]);
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn it_catches_up_on_more_changes_than_its_limit_and_reloads_after_a_day() -> kv_client::Result<()> {
+    let kv = MemoryKv::new();
+    let client = kv.client();
+    client.put("z", vec![0; 800]).await?;
+    let map = client.watched_map("").bytes_max(1_000).await?;
+
+    // The new key arrives before the delete that makes space for it.
+    for (old, new, offline) in [("z", "y", Duration::ZERO), ("y", "x", Duration::from_hours(25))] {
+        client.delete(old).await?;
+        client.put(new, vec![0; 800]).await?;
+        kv.forget_history();
+        kv.advance(offline);
+        tokio::time::sleep(MINUTE).await;
+        assert_eq!(keys(&map), [new]);
+        assert!(map.error().is_none());
+    }
+    Ok(())
+}

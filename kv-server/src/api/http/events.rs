@@ -1,7 +1,7 @@
 //! Serves a watch as server-sent events.
 //!
 //! `Last-Event-ID` overrides `after`, and both override `initial`. A watch token takes about 25 characters per shard,
-//! plus up to four keys during a listing. When a node shuts down, its watches fail with `NO_QUORUM`.
+//! plus up to four keys during a listing or a catch-up. When a node shuts down, its watches fail with `NO_QUORUM`.
 //!
 //! `EventSource` gives up on any status other than 200. A request with exactly `Accept: text/event-stream` therefore
 //! gets 200 and a `failed` event instead of 429, 500, 503 or 504.
@@ -83,7 +83,7 @@ impl WatchFeed {
 /// Handles `GET /v1/watch`. An error before the watch starts is returned as an HTTP status instead of an event.
 pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let query = &call.query;
-    query.allow("a watch", &["prefix", "from", "to", "key", "after", "initial", "keys_only", "ids"])?;
+    query.allow("a watch", &["prefix", "from", "to", "key", "after", "initial", "keys_only", "catch_up", "ids"])?;
     let range = match query.key()? {
         None => query.range()?,
         Some(key) if query.range()? == v1::KeyRange::default() => {
@@ -107,6 +107,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         after: after.map_or_default(|token| token.encode()),
         initial: query.switch("initial")? || is_lost,
         keys_only: query.switch("keys_only")?,
+        catch_up: query.switch("catch_up")?,
         ..Default::default()
     };
     let id_chars_max = query.read("ids", |text| match text {
@@ -223,6 +224,8 @@ impl EventWriter {
             v1::WatchNews::Events => "progress",
             v1::WatchNews::HistoryLost => "history_lost",
             v1::WatchNews::Synced => "synced",
+            v1::WatchNews::CatchingUp => "catching_up",
+            v1::WatchNews::CaughtUp => "caught_up",
             v1::WatchNews::Failed | v1::WatchNews::Unspecified => return Err(unexpected()),
         };
         Ok(format_event(name, &self.id(&self.token), "{}\n"))

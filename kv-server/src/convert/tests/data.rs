@@ -44,6 +44,8 @@ fn changes_request() -> ChangesRequest {
         generation: kv_core::types::Generation::of(5),
         unlisted,
         keys_only: true,
+        catch_up: false,
+        since: None,
     }
 }
 
@@ -75,6 +77,7 @@ fn changes() -> Box<Changes> {
         shard: ShardId(2),
         revision: Revision(3),
         changes,
+        missed_after: None,
         listed,
         unlisted: Some(Bytes::new()),
     })
@@ -126,8 +129,31 @@ fn requests_and_responses_between_nodes_round_trip() {
     assert_eq!(page_from_wire(sent, &page_request()), Ok(page()));
     for changes in [Some(changes()), None] {
         let result::Result::Changes(sent) = answer(Answer::Changes(changes.clone())) else { panic!("changes") };
-        assert_eq!(changes_from_wire(sent, &changes_request().range), Ok(changes));
+        assert_eq!(changes_from_wire(sent, &changes_request()), Ok(changes));
     }
+}
+
+#[test]
+fn a_catch_up_round_trips_only_if_requested() {
+    let starting = ChangesRequest { catch_up: true, unlisted: None, ..changes_request() };
+    let continuing = ChangesRequest { catch_up: true, since: Some(Revision(0)), ..changes_request() };
+    let decode = |request| operation_from_wire(Some(op::Operation::Changes(changes_request_to_wire(request))));
+    assert_eq!(decode(continuing.clone()), Ok(Operation::Changes(Box::new(continuing.clone()))));
+    assert!(decode(ChangesRequest { unlisted: None, ..continuing.clone() }).is_err());
+
+    let received = |changes: &Changes, request: &ChangesRequest| {
+        let result::Result::Changes(sent) = answer(Answer::Changes(Some(Box::new(changes.clone())))) else {
+            panic!("changes")
+        };
+        changes_from_wire(sent, request)
+    };
+    let later = Changes { listed: changes().changes, ..*changes() };
+    let first = Changes { changes: Vec::new(), missed_after: Some(Revision(0)), ..later.clone() };
+    assert_eq!(received(&first, &starting), Ok(Some(Box::new(first.clone()))));
+    assert_eq!(received(&later, &continuing), Ok(Some(Box::new(later.clone()))));
+    assert_eq!(received(&first, &changes_request()), Err(unexpected_answer()));
+    assert_eq!(received(&later, &changes_request()), Err(unexpected_answer()));
+    assert_eq!(received(&changes(), &continuing), Err(unexpected_answer()), "a plain listing omits the deletes");
 }
 
 #[test]
@@ -162,9 +188,10 @@ fn a_response_that_does_not_match_its_request_is_rejected() {
         assert_eq!(page_from_wire(sent.clone(), &asked), Err(unexpected_answer()), "{asked:?}");
     }
     let result::Result::Changes(sent) = answer(Answer::Changes(Some(changes()))) else { panic!("changes") };
-    assert_eq!(changes_from_wire(sent.clone(), &KeyRange::prefix(b"b")), Err(unexpected_answer()));
+    let other_keys = ChangesRequest { range: KeyRange::prefix(b"b"), ..changes_request() };
+    assert_eq!(changes_from_wire(sent.clone(), &other_keys), Err(unexpected_answer()));
     assert_eq!(
-        changes_from_wire(v1::ChangesResponse { revision: 2, ..sent }, &KeyRange::default()),
+        changes_from_wire(v1::ChangesResponse { revision: 2, ..sent }, &changes_request()),
         Err(unexpected_answer())
     );
 }
@@ -245,7 +272,8 @@ fn a_range_or_its_answer() {
                 _ => match v1::Result::decode(bytes).ok().and_then(|result| result.result) {
                     Some(result::Result::Page(page)) => page_from_wire(page, &page_request()).map(|_| "a page"),
                     Some(result::Result::Changes(found)) => {
-                        changes_from_wire(found, &KeyRange::default()).map(|_| "changes")
+                        let asked = ChangesRequest { range: KeyRange::default(), catch_up: true, ..changes_request() };
+                        changes_from_wire(found, &asked).map(|_| "changes")
                     }
                     Some(result::Result::Snapshot(state)) => snapshot_answer_from_wire(state).map(|_| "a snapshot"),
                     _ => Ok("another answer"),

@@ -273,15 +273,23 @@ pub(crate) struct Poll {
     /// restored from a disk copy uses it to reject revisions that it has lost. A plain number is smaller than an
     /// `Option`.
     generation: u64,
-    /// The key at which the watch's initial listing of existing entries continues, or `None` if no listing is in
-    /// progress. Boxed because it is rarely set.
-    unlisted: Option<Box<Bytes>>,
+    catch_up: bool,
+    /// Set while an initial listing or a catch-up is in progress. Boxed because it is rarely set.
+    listing: Option<Box<Listing>>,
+}
+
+/// The fields of a [`ChangesRequest`] that only an initial listing or a catch-up needs.
+struct Listing {
+    /// The start of the requested range. A catch-up that needs another pass leaves out the keys before its cursor.
+    from: Bytes,
+    unlisted: Bytes,
+    since: Option<Revision>,
 }
 
 impl Poll {
     /// Creates the in-flight state for one of a watch's requests to a shard. The response will be queued in `mailbox`.
     pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: WatchCall) -> Box<Self> {
-        let ChangesRequest { arc, after, generation, unlisted, .. } = ask.request;
+        let ChangesRequest { range, arc, after, generation, unlisted, keys_only: _, catch_up, since } = ask.request;
         Box::new(Self {
             mailbox: Arc::clone(mailbox),
             id: ask.id,
@@ -293,14 +301,15 @@ impl Poll {
             arc,
             after,
             generation: Generation::number(generation),
-            unlisted: unlisted.map(Box::new),
+            catch_up,
+            listing: unlisted.map(|unlisted| Box::new(Listing { from: range.from, unlisted, since })),
         })
     }
 
     /// Returns whether this watch request is a long poll, which the replica holds until there are changes. The other
-    /// kinds of request start a watch or list its existing entries.
+    /// kinds of request start a watch, list its existing entries, or continue a catch-up.
     pub(crate) fn waits_for_changes(&self) -> bool {
-        self.after.is_some() && self.unlisted.is_none()
+        self.after.is_some() && self.listing.is_none()
     }
 
     /// Waits until there is memory for the response that was dropped, and returns the request to be resent.
@@ -319,15 +328,19 @@ impl Poll {
 
     /// Builds the `ChangesRequest` with which this watch poll asks its shard for changes.
     pub(crate) fn changes(&self) -> ChangesRequest {
-        let range = self.mailbox.range.clone();
+        let listing = self.listing.as_deref();
+        let KeyRange { from, to } = &self.mailbox.range;
+        let range = KeyRange { from: listing.map_or(from, |listing| &listing.from).clone(), to: to.clone() };
         let keys_only = self.mailbox.keys_only;
         ChangesRequest {
             range,
             arc: self.arc,
             after: self.after,
             generation: Generation::of(self.generation),
-            unlisted: self.unlisted.as_deref().cloned(),
+            unlisted: listing.map(|listing| listing.unlisted.clone()),
             keys_only,
+            catch_up: self.catch_up,
+            since: listing.and_then(|listing| listing.since),
         }
     }
 
@@ -381,6 +394,33 @@ mod tests {
     };
 
     const MIB: usize = 1024 * 1024;
+
+    #[test]
+    fn a_poll_keeps_the_whole_request_of_a_catch_up() {
+        let watches = WatchLimits::new(1, &Metrics::new());
+        let connection =
+            ConnectionState::open(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered()), None);
+        let mailbox = watches.admit(UserId::NOBODY, KeyRange::default(), false, Backlog::new(&connection), 1).unwrap();
+        let request = ChangesRequest {
+            range: KeyRange { from: "b".into(), to: None },
+            arc: shard_map::Arc::RING,
+            after: Some(Revision(9)),
+            generation: None,
+            unlisted: Some("b".into()),
+            keys_only: false,
+            catch_up: true,
+            since: Some(Revision(3)),
+        };
+        let call = WatchCall {
+            id: 1,
+            backoff_micros: 0,
+            node: NodeId(1),
+            shard: ShardId(1),
+            deadline_micros: 1,
+            request: request.clone(),
+        };
+        assert_eq!(Poll::new(&mailbox, call).changes(), request);
+    }
 
     fn large_change() -> Box<Changes> {
         change(MIB)

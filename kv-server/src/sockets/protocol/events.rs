@@ -62,6 +62,8 @@ pub(crate) fn of_watch(event: &Event, token: &WatchToken, keys_only: bool) -> Bo
         Event::Expired { key, revision } => ("expired", gone(key, revision.0)),
         Event::HistoryLost => ("history_lost", Object::default()),
         Event::Synced => ("synced", Object::default()),
+        Event::CatchingUp => ("catching_up", Object::default()),
+        Event::CaughtUp => ("caught_up", Object::default()),
         _ => ("progress", Object::default()),
     };
     text(name, fields.with("token", token.to_string()))

@@ -121,6 +121,9 @@ pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> R
     if keys_only {
         watch = watch.keys_only();
     }
+    if params.switch("catch_up")? {
+        watch = watch.catch_up();
+    }
 
     let place = caller.hub.admit_unshared_stream(caller.user())?;
     Ok(Box::pin(async move {

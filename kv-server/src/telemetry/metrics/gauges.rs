@@ -73,7 +73,7 @@ const NODE_GAUGES: [Row<Report>; 22] = [
     ),
 ];
 
-const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
+const SHARD_GAUGES: [Row<ShardStatus>; 17] = [
     ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| f64::from(shard.role == Role::Leader)),
     ("kv_shard_term", "The replica's term.", |shard| shard.term.0 as f64),
     ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),
@@ -117,6 +117,9 @@ const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
             as f64
     }),
     ("kv_shard_data_bytes", "Bytes of the keys and values in the newest checkpoint.", |shard| shard.data_bytes as f64),
+    ("kv_shard_deletion_bytes", "Bytes of deleted keys' names that are kept for watches to catch up.", |shard| {
+        shard.deletion_bytes as f64
+    }),
 ];
 
 fn lag(shard: &ShardStatus, index: LogIndex) -> f64 {
@@ -133,6 +136,8 @@ pub(super) struct Gauges {
     node_gauges: [Gauge; NODE_GAUGES.len()],
     shard_gauges: [GaugeVec; SHARD_GAUGES.len()],
     follower_lag: GaugeVec,
+    /// Has no series for the meta shard or for a loading replica, so that the minimum over all shards is meaningful.
+    catch_up: GaugeVec,
     slow: GaugeVec,
     write_stall: GaugeVec,
     unready_replica: GaugeVec,
@@ -152,6 +157,11 @@ impl Gauges {
                 "kv_shard_follower_lag",
                 "On the leader: committed indexes that the follower on this node does not have on disk.",
                 &["shard", "node"],
+            ),
+            catch_up: registry.gauges(
+                "kv_shard_catch_up_seconds",
+                "A lower bound on how far back a watch can catch up on this replica.",
+                &["shard"],
             ),
             slow: registry.gauges(
                 "kv_node_slow",
@@ -215,7 +225,10 @@ impl Gauges {
             self.unready_replica.with_label_values(&[reason, &label(shard)]).set(1.0);
         }
 
-        self.shard_gauges.iter().chain([&self.follower_lag, &self.round_trips]).for_each(GaugeVec::reset);
+        self.shard_gauges
+            .iter()
+            .chain([&self.follower_lag, &self.catch_up, &self.round_trips])
+            .for_each(GaugeVec::reset);
         for (peer, micros) in report.node.iter().flat_map(|node| &node.round_trips) {
             self.round_trips.with_label_values(&[&peer.0.to_string()]).set(*micros as f64 / 1e6);
         }
@@ -223,6 +236,9 @@ impl Gauges {
             let id = label(shard.shard);
             for (gauges, (_, _, read)) in self.shard_gauges.iter().zip(SHARD_GAUGES) {
                 gauges.with_label_values(&[&id]).set(read(shard));
+            }
+            if let Some(seconds) = shard.catch_up_seconds {
+                self.catch_up.with_label_values(&[&id]).set(seconds as f64);
             }
             for follower in &shard.followers {
                 let labels = [&id, &follower.node.0.to_string()];

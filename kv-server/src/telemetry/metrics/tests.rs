@@ -41,6 +41,9 @@ fn leader() -> ShardStatus {
         log_bytes: 1_000,
         table_bytes: 1_000,
         history_revisions: 70,
+        catch_up_seconds: Some(3_600),
+        is_catch_up_cut_short: false,
+        deletion_bytes: 50,
         data_bytes: 1_000,
         checkpoint: None,
         confirmed: None,
@@ -92,6 +95,8 @@ fn two_nodes_have_separate_metrics() {
         &text,
         &[
             "kv_turns_total 1",
+            "kv_shard_catch_up_seconds{shard=\"3\"} 3600",
+            "kv_shard_deletion_bytes{shard=\"3\"} 50",
             "kv_shard_states_replaced_total{shard=\"3\"} 1",
             "kv_shard_marks_skipped_total{shard=\"3\"} 0",
             "kv_log_sync_seconds_bucket{le=\"0.001\"} 1",

@@ -4,6 +4,7 @@
 //! features, and behaviour that only a cluster can show.
 
 mod bulk;
+mod catch_up;
 mod deadlines;
 mod faults;
 mod long_lived;

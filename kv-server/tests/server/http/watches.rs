@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use kv_server::testing::until;
 use serde_json::json;
 
-use crate::http::support::{Caller, Connection, Event, start, start_with};
+use crate::{
+    http::support::{Caller, Connection, Event, start, start_with},
+    support::until_deletes_are_recorded,
+};
 
 fn with_known_revision(caller: &Caller, revision: u64) -> Caller {
     caller.with(&format!("if-none-match: \"{revision}\""))
@@ -135,6 +138,25 @@ async fn a_watch_behind_the_history_is_notified_and_gets_a_listing() {
             assert_eq!(watch.event().await.name, "synced");
         }
         is_lost
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_watch_behind_the_history_catches_up_if_asked_to() {
+    let (cluster, caller) = start_with(1, |config| config.settings.watch_history_bytes = 64 * 1024).await;
+    until_deletes_are_recorded(&cluster).await;
+    let (_, begin) = caller.watch("key=k").await;
+    let resumed = caller.with(&format!("last-event-id: {begin}"));
+    until(async || {
+        let revision = caller.put("k", "v".repeat(50_000)).await;
+        let (mut watch, _) = resumed.watch("key=k&keys_only&catch_up").await;
+        let is_catching_up = watch.event().await.name == "catching_up";
+        if is_catching_up {
+            assert_eq!(watch.event().await.data, json!({"key": "k", "revision": revision}));
+            assert_eq!(watch.event().await.name, "caught_up");
+        }
+        is_catching_up
     })
     .await;
 }

@@ -230,7 +230,7 @@ fn a_denial_of_the_servers_own_user_is_an_outage_to_pages() {
         assert_eq!(summarize(&page.expect(r#"{"event":"failed"}"#).await), "Unavailable");
 
         // Lost watch history makes the server reread all tickets.
-        server.client.put("a", "1").await.unwrap();
+        server.client.put("tickets/other", "1").await.unwrap();
         server.kv.forget_history();
         page.listen(SECOND).await;
         assert_eq!(page.close_code, Some(1013));

@@ -60,6 +60,26 @@ fn a_watch_resumes_after_each_token_or_says_that_history_is_lost() {
 }
 
 #[test]
+fn a_watch_catches_up_if_asked_to() {
+    const CATCH_UP: &str = r#"
+        {"event":"catching_up","token":"*"}
+        {"event":"delete","key":"profile/a"}
+        {"event":"caught_up","token":"*"}
+    "#;
+    paused(async {
+        let server = TestServer::start().await;
+        let token = server.client.watch_prefix("profile/").await.unwrap().token();
+        server.client.put("profile/a", "1").await.unwrap();
+        server.client.delete("profile/a").await.unwrap();
+        server.kv.forget_history();
+
+        let mut socket = server.login(ADA).await;
+        socket.call(&format!(r#"watch {{"prefix":"profile/","catch_up":true,"after":"{token}"}}"#)).await;
+        socket.expect(CATCH_UP).await;
+    });
+}
+
+#[test]
 fn a_watch_is_sent_at_its_users_rate_and_leaves_capacity_for_calls() {
     paused(async {
         let server = TestServer::limited(|limits| limits.user_bytes_per_sec = 1024).await;

@@ -165,7 +165,16 @@ impl World {
 fn no_changes(arc: Arc, revision: u64) -> Changes {
     let shard = ShardId(1);
     let revision = Revision(revision);
-    Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None }
+    Changes {
+        arc,
+        shard,
+        revision,
+        generation: None,
+        changes: Vec::new(),
+        missed_after: None,
+        listed: Vec::new(),
+        unlisted: None,
+    }
 }
 
 #[test]

@@ -113,7 +113,7 @@ impl Stream for Leaders {
                     self.has_seen_key = false;
                     continue;
                 }
-                Event::Synced | Event::Progress(_) => continue,
+                Event::Synced | Event::Progress(_) | Event::CatchingUp | Event::CaughtUp => continue,
             };
             self.has_seen_key = true;
             if self.last_item.replace(leader.clone()).as_ref() != Some(&leader) {

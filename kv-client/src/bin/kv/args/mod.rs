@@ -128,7 +128,8 @@ pub(crate) enum Command {
     /// During an outage, kv prints a warning every 30 s. On Ctrl-C or SIGTERM, it exits with status 0.
     ///
     /// If the nodes no longer have the changes that the watch needs, kv prints history-lost and lists the keys again,
-    /// followed by synced.
+    /// followed by synced. With --catch-up, it prints only the latest change of each changed key, between catching-up
+    /// and caught-up. By default, that works for a token up to a day old.
     ///
     /// When output is piped, each line has the event, key and value. With -o json, the output begins with a started
     /// event, every line includes a token for --after, and an idle watch prints a progress event about every 5 s. On

@@ -25,7 +25,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     io::Answer,
     types::{Epoch, UserId},
-    watch::{Changes, News, Start, WatchToken, Watcher},
+    watch::{Changes, News, Start, WatchOptions, WatchToken, Watcher},
 };
 use kv_proto::v1;
 use tokio::{sync::oneshot, time::sleep};
@@ -100,6 +100,7 @@ impl WatchDriver {
         let shared = &self.shared;
         let id = request.id;
         let keys_only = request.keys_only;
+        let options = WatchOptions { keys_only, catch_up: request.catch_up };
         let token_bytes = request.after.len();
 
         let (range, start) = watch_from_wire(request)?;
@@ -112,7 +113,7 @@ impl WatchDriver {
         let arcs = range.arcs(map.map());
         let followed = arcs.len().max(in_token).max(token_bytes / TOKEN_BYTES_PER_SHARD);
         let begun =
-            Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map).and_then(|watcher| {
+            Watcher::new(range.clone(), start, options, shared.identity.cluster_id(), &map).and_then(|watcher| {
                 Ok((watcher, shared.clients.watches.admit(reader.user, range, keys_only, backlog, followed)?))
             });
         // A watch may stay open for days, so complete its audit line now.
@@ -268,9 +269,7 @@ impl WatchDriver {
             remote.send_to(node, Recipient::Replica(Epoch(0)), shared, &*shared.view.known_map()?, &lane).await
         };
         match sent? {
-            v1::result::Result::Changes(changes) => {
-                changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes)
-            }
+            v1::result::Result::Changes(changes) => changes_from_wire(changes, &poll.changes()).map(Answer::Changes),
             _ => Err(unexpected_answer()),
         }
     }

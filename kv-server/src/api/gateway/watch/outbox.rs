@@ -137,7 +137,16 @@ mod tests {
     fn poll(mailbox: &Arc<Mailbox>, node: u64, shard: u64, after: Option<Revision>) -> OutgoingPoll {
         let range = KeyRange::default();
         let arc = shard_map::Arc::RING;
-        let request = ChangesRequest { range, arc, after, generation: None, unlisted: None, keys_only: false };
+        let request = ChangesRequest {
+            range,
+            arc,
+            after,
+            generation: None,
+            unlisted: None,
+            keys_only: false,
+            catch_up: false,
+            since: None,
+        };
         let node = NodeId(node);
         let shard = ShardId(shard);
         let call = WatchCall { id: 1, backoff_micros: 0, node, shard, deadline_micros: 1, request };

@@ -14,7 +14,16 @@ use crate::net::replies::mailbox::{Mailbox, Poll};
 pub(crate) fn poll(mailbox: &Arc<Mailbox>) -> Box<Poll> {
     let range = KeyRange::default();
     let arc = shard_map::Arc::RING;
-    let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
+    let request = ChangesRequest {
+        range,
+        arc,
+        after: None,
+        generation: None,
+        unlisted: None,
+        keys_only: false,
+        catch_up: false,
+        since: None,
+    };
     Poll::new(
         mailbox,
         WatchCall { id: 1, backoff_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
@@ -33,6 +42,7 @@ pub(crate) fn change(bytes: usize) -> Box<Changes> {
         revision,
         generation: None,
         changes,
+        missed_after: None,
         listed: Vec::new(),
         unlisted: None,
     })

@@ -29,7 +29,11 @@ Settings:
                          this many ms slower than others; 0 for never
   leader-zone            The zone whose nodes lead, if they have a replica
   leaders                spread: all nodes lead equally
-                         gathered: one node leads, which costs less CPU";
+                         gathered: one node leads, which costs less CPU
+  catch-up-hours         How long the names of deleted keys are kept, so that
+                         watches can catch up: 0 to 8760; 0 keeps none
+  catch-up-bytes         Maximum size of those names in each shard, such as
+                         64MiB; 0 for 16MiB or 5 % of its data, if larger";
 
 /// The subcommands of `kv config`.
 #[derive(Debug, Subcommand)]

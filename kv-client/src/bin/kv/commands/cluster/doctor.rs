@@ -34,7 +34,7 @@ pub(crate) async fn run(common: &Common, wanted: Doctor, output: &Output) -> Res
     }
 }
 
-fn as_text(Checkup { findings, capacity, detail, .. }: &Checkup) -> String {
+fn as_text(Checkup { findings, capacity, catch_up_seconds, detail, .. }: &Checkup) -> String {
     let findings = findings.iter().map(|Finding { id, severity, what, advice, .. }| {
         format!("{:9} {what} [{id}]\n{:9} {advice}\n", severity.name().to_uppercase(), "")
     });
@@ -45,7 +45,9 @@ fn as_text(Checkup { findings, capacity, detail, .. }: &Checkup) -> String {
     });
     let disks = table(["NODE", "DATA", "ROOM", "FULL IN"], rows.collect());
     let room = "ROOM is at most half of the free space, because compaction needs the rest";
-    format!("{findings}\n{disks}\n\n{room}\n{}\n{}", growth(capacity), tolerance(&detail.layout))
+    let catch_up = catch_up_seconds
+        .map_or_default(|seconds| format!("watches can catch up on at least the last {}\n", span(seconds)));
+    format!("{findings}\n{disks}\n\n{room}\n{}\n{catch_up}{}", growth(capacity), tolerance(&detail.layout))
 }
 
 fn growth(capacity: &Capacity) -> String {
@@ -57,7 +59,7 @@ fn growth(capacity: &Capacity) -> String {
     format!("growth: {} a day over the last {measured}; the next {HORIZON_DAYS} days need {nodes}", size(bytes as u64))
 }
 
-fn as_json(Checkup { findings, capacity, detail, .. }: &Checkup) -> Value {
+fn as_json(Checkup { findings, capacity, catch_up_seconds, detail, .. }: &Checkup) -> Value {
     let findings = findings.iter().map(|Finding { id, severity, what, advice, .. }| {
         json!({ "id": id, "severity": severity.name(), "what": what, "advice": advice })
     });
@@ -73,6 +75,7 @@ fn as_json(Checkup { findings, capacity, detail, .. }: &Checkup) -> Value {
         "findings": findings.collect::<Value>(),
         "node_failures_tolerated": detail.layout.tolerance.node_failures,
         "zone_failures_tolerated": detail.layout.tolerance.zone_failures,
+        "catch_up_seconds": catch_up_seconds,
         "capacity": {
             "bytes_per_day": capacity.bytes_per_day,
             "measured_seconds": capacity.measured_seconds,

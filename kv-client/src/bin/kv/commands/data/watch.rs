@@ -8,7 +8,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt;
 use kv_client::{
-    Client, ErrorKind, WatchToken, Watching,
+    Client, ErrorKind, Event, WatchToken, Watching,
     console::{Told, options::Watch},
 };
 use serde_json::json;
@@ -25,7 +25,7 @@ const BATCH_BYTES: usize = 64 * 1024;
 pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
     let mut watching = watch.start(&client).await?;
     let mut written = watching.token();
-    let ended = follow(&mut watching, &mut written, watch.keys_only, output).await;
+    let ended = follow(&mut watching, &mut written, &watch, output).await;
     let resume = format!("To resume from here, watch the same keys with --after {written}");
     match ended {
         Ok(()) => {
@@ -37,12 +37,7 @@ pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result
     }
 }
 
-async fn follow(
-    watching: &mut Watching,
-    written: &mut WatchToken,
-    keys_only: bool,
-    output: &Output,
-) -> Result<(), Exit> {
+async fn follow(watching: &mut Watching, written: &mut WatchToken, watch: &Watch, output: &Output) -> Result<(), Exit> {
     let mut text = Vec::new();
     let mut signalled = pin!(crate::signals::interrupted());
     let pipe = Pipe::of_output();
@@ -89,7 +84,11 @@ async fn follow(
             None => return Ok(()),
         };
 
-        let fields = Told::of(&event, keys_only);
+        if event == Event::HistoryLost && !watch.catch_up {
+            eprintln!("kv: the watch missed changes; with --catch-up, it can usually resume without listing all keys");
+        }
+
+        let fields = Told::of(&event, watch.keys_only);
         match (output.format, fields.key) {
             (Format::Json, _) => json_line(&mut text, &as_json(&fields, &watching.token())),
             _ if fields.is_progress() => {}
