@@ -129,7 +129,14 @@ def scan(
 def count(client: Client, bounds: _Bounds, consistency: Consistency | None, timeout: Time | None) -> Call[Any]: ...
 def delete_prefix(client: Client, prefix: Data, allow_all_keys: bool) -> Call[int]: ...
 def watch(
-    client: Client, key: Data, is_prefix: bool, initial: bool, after: str | None, keys_only: bool, timeout: Time | None
+    client: Client,
+    key: Data,
+    is_prefix: bool,
+    initial: bool,
+    after: str | None,
+    catch_up: bool,
+    keys_only: bool,
+    timeout: Time | None,
 ) -> Call[Stream]: ...
 def watched_map(client: Client, prefix: Data, max_bytes: int | None) -> Call[WatchedMap]: ...
 

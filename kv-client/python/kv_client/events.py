@@ -50,7 +50,8 @@ class Progress:
 class HistoryLost:
     """A watch event reporting that the cluster no longer has the changes since the watch's position.
 
-    The watch then lists all existing keys, followed by `Synced`.
+    The watch then lists all existing keys, followed by `Synced`. To receive only the keys that changed whenever the
+    cluster still knows them, pass `catch_up=True`. This event also ends a catch-up that is in progress.
     """
 
 
@@ -62,7 +63,25 @@ class Synced:
     """
 
 
-Event: TypeAlias = Put | Exists | Delete | Expired | Progress | HistoryLost | Synced
+@dataclass(frozen=True, slots=True)
+class CatchingUp:
+    """A watch event reporting that a watch with `catch_up` has fallen behind the nodes' in-memory history.
+
+    Until `CaughtUp`, each changed key arrives as a `Put`, `Delete` or `Expired` with its latest change, in no
+    particular order. Earlier changes may be omitted, so a delete may name a key that you never saw. A watch that
+    resumes during a catch-up receives this event again, and may repeat changes.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class CaughtUp:
+    """A watch event reporting that a catch-up is complete, and that every change is delivered again.
+
+    Another shard may start a new catch-up afterwards, so this event doesn't mean that all keys are current.
+    """
+
+
+Event: TypeAlias = Put | Exists | Delete | Expired | Progress | HistoryLost | Synced | CatchingUp | CaughtUp
 
 
 def event_of(found: tuple[str, bytes, bytes, int]) -> Event:
@@ -81,5 +100,9 @@ def event_of(found: tuple[str, bytes, bytes, int]) -> Event:
             return HistoryLost()
         case "Synced":
             return Synced()
+        case "CatchingUp":
+            return CatchingUp()
+        case "CaughtUp":
+            return CaughtUp()
         case _:
             return Progress()

@@ -118,12 +118,14 @@ pub(crate) fn delete_prefix(client: &Client, prefix: Key, allow_all_keys: bool) 
 }
 
 #[pyfunction]
+#[expect(clippy::too_many_arguments, reason = "they are the keyword arguments of the Python method")]
 pub(crate) fn watch(
     client: &Client,
     key: Key,
     is_prefix: bool,
     initial: bool,
     after: Option<Text>,
+    catch_up: bool,
     keys_only: bool,
     timeout: Option<Time>,
 ) -> Result<Call> {
@@ -134,6 +136,7 @@ pub(crate) fn watch(
         .watch(if is_prefix { Keys::prefix(key.0) } else { Keys::key(key.0) })
         .when(initial, Watch::initial)
         .with(after, Watch::after)
+        .when(catch_up, Watch::catch_up)
         .when(keys_only, Watch::keys_only)
         .with(timeout, |watch, timeout| watch.deadline(timeout.0));
 
@@ -155,6 +158,8 @@ async fn next_event(mut watching: Watching) -> Option<(kv_client::Result<Item>, 
             Event::Expired { key, revision } => ("Expired", key, Bytes::new(), revision.0),
             Event::HistoryLost => ("HistoryLost", Bytes::new(), Bytes::new(), 0),
             Event::Synced => ("Synced", Bytes::new(), Bytes::new(), 0),
+            Event::CatchingUp => ("CatchingUp", Bytes::new(), Bytes::new(), 0),
+            Event::CaughtUp => ("CaughtUp", Bytes::new(), Bytes::new(), 0),
             _ => ("Progress", Bytes::new(), Bytes::new(), 0),
         };
         let token = watching.token();

@@ -456,6 +456,7 @@ class Client:
         *,
         initial: bool = False,
         after: str | None = None,
+        catch_up: bool = False,
         keys_only: bool = False,
         timeout: Time | None = None,
     ) -> Watch:
@@ -463,9 +464,20 @@ class Client:
 
         With `initial`, the watch first reports the current state. To resume an earlier watch where it left off, pass
         its `token` as `after`.
+
+        A watch that falls behind the nodes' in-memory history, for example while your program is stopped, receives
+        `HistoryLost` and then all existing keys. With `catch_up`, it instead receives the latest change of each changed
+        key, between `CatchingUp` and `CaughtUp`. By default, a watch can catch up on one day.
         """
         call = _native.watch(
-            self._native, key, is_prefix=False, initial=initial, after=after, keys_only=keys_only, timeout=timeout
+            self._native,
+            key,
+            is_prefix=False,
+            initial=initial,
+            after=after,
+            catch_up=catch_up,
+            keys_only=keys_only,
+            timeout=timeout,
         )
         return Watch(run(call), event_of)
 
@@ -475,6 +487,7 @@ class Client:
         *,
         initial: bool = False,
         after: str | None = None,
+        catch_up: bool = False,
         keys_only: bool = False,
         timeout: Time | None = None,
     ) -> Watch:
@@ -483,7 +496,14 @@ class Client:
         Changes in different shards are not ordered relative to each other.
         """
         call = _native.watch(
-            self._native, prefix, is_prefix=True, initial=initial, after=after, keys_only=keys_only, timeout=timeout
+            self._native,
+            prefix,
+            is_prefix=True,
+            initial=initial,
+            after=after,
+            catch_up=catch_up,
+            keys_only=keys_only,
+            timeout=timeout,
         )
         return Watch(run(call), event_of)
 

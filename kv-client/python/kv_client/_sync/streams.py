@@ -79,7 +79,8 @@ class EndlessStream(Stream[T]):
 class Watch(EndlessStream[Event]):
     """A stream of changes to the watched keys. Each change is delivered once, and in order within its shard.
 
-    The watch resumes automatically after a node failure.
+    The watch resumes automatically after a node failure. With `catch_up`, changes may be omitted or repeated between
+    `CatchingUp` and `CaughtUp`.
     """
 
     @property

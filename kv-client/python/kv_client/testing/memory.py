@@ -65,5 +65,9 @@ class MemoryKv:
         self._native.advance(time)
 
     def forget_history(self) -> None:
-        """Discards the change history. Open snapshots, and watches resumed from an older token, get `HistoryLost`."""
+        """Discards the change history, as a restart of all nodes does. Open snapshots get `HistoryLost`.
+
+        So does a watch that has missed a change, unless it has `catch_up`. To make a catch-up fail too, delete a key
+        and then `advance` the clock by a day.
+        """
         self._native.forget_history()

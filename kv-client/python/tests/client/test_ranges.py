@@ -100,6 +100,21 @@ def test_lost_history_is_told(faulty, kv_memory):
     assert change(faulty.watch("a", after=token)) == events.HistoryLost()
 
 
+def test_a_watch_catches_up_on_the_latest_change_of_each_key(faulty, kv_memory):
+    faulty.put_many({"a/deleted": "1", "a/unchanged": "1"})
+    of_prefix = faulty.watch_prefix("a/").token
+    of_key = faulty.watch("a/written").token
+    deleted = events.Delete(b"a/deleted", faulty.delete("a/deleted").revision)
+    faulty.put("a/written", "1")
+    written = events.Put(b"2", faulty.put("a/written", "2").revision, b"a/written")
+    kv_memory.forget_history()
+
+    watch = faulty.watch_prefix("a/", after=of_prefix, catch_up=True)
+    assert [change(watch) for _ in range(4)] == [events.CatchingUp(), deleted, written, events.CaughtUp()]
+    watch = faulty.watch("a/written", after=of_key, catch_up=True)
+    assert [change(watch) for _ in range(3)] == [events.CatchingUp(), written, events.CaughtUp()]
+
+
 def test_closing_ends_a_reader_that_waits(kv, name):
     watch = kv.watch(name)
     reader = threading.Thread(target=lambda: list(watch))
