@@ -96,7 +96,7 @@ function socketUrl(address: string | URL): string {
 function watchSource(options: WatchOptions, rules?: Rules): Source<WatchEvent> {
   const params = encodeOptions(
     options,
-    { ...RANGE, initial: flag, after: text, ...rules },
+    { ...RANGE, initial: flag, after: text, catchUp: flag, ...rules },
     { key: bytes, prefix: bytes },
   );
   // The watch token also records the progress of the initial listing, so `initial` is omitted on resume.

@@ -108,6 +108,11 @@ export interface WatchOptions extends RangeOptions {
   initial?: boolean;
   /** The `position` of an earlier watch stream, from which this watch resumes. */
   after?: string;
+  /**
+   * Whether a watch that has fallen behind the nodes' in-memory history receives the latest change of each changed key,
+   * instead of `history_lost` and all keys. By default, a watch can catch up on one day.
+   */
+  catchUp?: boolean;
 }
 
 export interface Transaction {

@@ -118,13 +118,18 @@ export type TopicEvent =
 /**
  * A watch event. After `history_lost`, discard any cached state for the range: its current keys follow as `exists`
  * events, and then a `synced` event.
+ *
+ * A watch with `catchUp` may omit a key's earlier changes, or repeat changes, from `catching_up` until `caught_up` or
+ * `history_lost`. `catching_up` is repeated after a reconnect, and another catch-up may follow `caught_up`.
  */
 export type WatchEvent =
   | (Entry & { type: "put" })
   | (Entry & { type: "exists" })
   | (Pick<Entry, "key" | "keyBytes" | "revision"> & ({ type: "delete" } | { type: "expired" }))
   | { type: "synced" }
-  | { type: "history_lost" };
+  | { type: "history_lost" }
+  | { type: "catching_up" }
+  | { type: "caught_up" };
 
 export interface Published {
   partition: number;
@@ -199,7 +204,9 @@ export function readTopicEvent(event: wire.Event): TopicEvent | undefined {
 
 export function readWatchEvent(event: wire.Event): WatchEvent | undefined {
   if ("revision" in event) return Object.assign(new Entry(event), { type: event.event }) as WatchEvent;
-  if (event.event === "synced" || event.event === "history_lost") return { type: event.event };
+
+  const type = event.event;
+  if (type === "synced" || type === "history_lost" || type === "catching_up" || type === "caught_up") return { type };
 }
 
 /**

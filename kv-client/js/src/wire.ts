@@ -80,6 +80,6 @@ export type Event = Place &
     | ({ event: "message"; position: string } & Message)
     | { event: "dropped"; position: string; partition: number; count: string }
     | ({ event: "put" | "exists" | "delete" | "expired" } & Entry)
-    | { event: "synced" | "history_lost" | "progress" }
+    | { event: "synced" | "history_lost" | "catching_up" | "caught_up" | "progress" }
     | { event: "trouble" | "failed"; error: Failure }
   );

@@ -49,6 +49,7 @@ test("a scan starts after a key", async () => {
 test("a watch follows one key or a range", async () => {
   const watches = [
     await kv.watch({ key: "watch/b" }),
+    await kv.watch({ key: "watch/b", catchUp: true }),
     await kv.watch({ from: "watch/b", to: "watch/c", keysOnly: true }),
   ];
   for (const key of ["watch/a", "watch/c", "watch/b"]) await kv.put(key, "1");

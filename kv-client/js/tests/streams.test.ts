@@ -168,6 +168,26 @@ scripted("a watch resumes from its latest progress, without a second listing", a
   assert.deepEqual((await (await opening).next()).value, { type: "history_lost" });
 });
 
+scripted("a watch keeps its option to catch up when it resumes during a catch-up", async (script, kv) => {
+  const opening = kv.watch({ prefix: "a", after: "t0", catchUp: true });
+  const socket = await script.accept();
+  const call = socket.take("watch");
+  call.answer({ token: "t0" });
+  call.events({ event: "catching_up", token: "t1" }, { event: "delete", key: "a", revision: "7", token: "t2" });
+  socket.break();
+
+  const resumed = (await script.accept()).take("watch");
+  assert.deepEqual(resumed.params, { prefix: "a", after: "t2", catch_up: true, timeout: "9000ms" });
+  resumed.answer({ token: "t2" });
+  resumed.events({ event: "catching_up", token: "t2" }, { event: "caught_up", token: "t3" });
+
+  const watch = await opening;
+  for (const type of ["catching_up", "delete", "catching_up", "caught_up"]) {
+    assert.equal((await watch.next()).value.type, type);
+  }
+  assert.equal(watch.position, "t3");
+});
+
 scripted("a scan continues behind its last key after a long outage and refusals", async (script, kv) => {
   const scan = kv.scan({ after: "a" });
   scan.next();
