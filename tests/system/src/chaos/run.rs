@@ -248,6 +248,7 @@ async fn run_in(
     }
     let chosen = WorkloadSelection {
         data: options.data,
+        owns_cluster: true,
         topics: options.topics,
         publish_dialers,
         snapshots: options.snapshots,

@@ -1,14 +1,20 @@
-//! The clients that live for the whole run: lock holders, a watch, a queue, and a task that keeps opening connections.
+//! The clients that live for the whole run: lock holders, a watch, a consumer that goes offline, a queue, and a task
+//! that keeps opening connections.
 //!
 //! They check each response immediately, so they keep no history. In a quiet spell they make no calls, but their locks
 //! are still renewed and the watch stays open.
 
-use std::{cell::Cell, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
-use kv_client::{Client, ClientBuilder, Event, Watching, topics::TopicOptions};
+use kv_client::{Client, ClientBuilder, Event, Revision, Watching, topics::TopicOptions};
 use kv_tests::workloads::data::{IdleArcs, Observer, TaskId};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::monitor::Monitor;
 
@@ -18,6 +24,12 @@ const LOCKS: usize = 6;
 const COUNTERS: usize = 8;
 /// The prefix of the watched counters.
 const COUNTER_PREFIX: &str = "soak/counters/";
+/// The prefix of the keys that the offline consumer copies.
+const MIRRORED_PREFIX: &str = "soak/mirrored/";
+/// Number of those keys. It is not a multiple of three, so that each key is both put and deleted.
+const MIRRORED_KEYS: u64 = 50;
+/// The times for which that consumer stays offline in turn, in seconds.
+const OFFLINE_SECS: [u64; 4] = [5, 30, 120, 600];
 /// Delay between the calls of a task.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time for the watch to deliver the remaining changes at the end of the run.
@@ -61,6 +73,7 @@ pub(crate) async fn run(context: &Context) {
     tokio::join!(
         join_all((0..LOCKS).map(|number| context.run_task("held lock", number, hold_lock))),
         context.run_task("long watch", 1, watch_counters),
+        context.run_task("offline consumer", 0, mirror_keys),
         context.run_task("long queue", 2, use_queue),
         context.run_task("new connections", 0, connect_repeatedly),
     );
@@ -150,6 +163,78 @@ async fn follow(context: &Context, task: TaskId, watching: &mut Watching, keys: 
         let last = seen[counter].replace(value);
         if value < last || (is_change && value != last + 1) {
             monitor.fail(format_args!("{task} received {value} after {last} for counter {counter}"));
+        }
+    }
+}
+
+/// Keeps a copy of some keys, which it puts and deletes while its watch is closed. After each such period, the watch
+/// must bring the copy up to date without losing its history.
+async fn mirror_keys(context: &Context, task: TaskId) {
+    let Context { monitor, idle, .. } = context;
+    let client = context.client(task);
+    let started = client.watch_prefix(MIRRORED_PREFIX).await.map(|watching| watching.token());
+    let Some(mut token) = monitor.require(task, started) else { return };
+    let mut copy = BTreeMap::new();
+    let mut writes = 0_u64;
+
+    for secs in OFFLINE_SECS.into_iter().cycle().take_while(|_| !context.is_stopping.get()) {
+        let returns = Instant::now() + Duration::from_secs(secs);
+        while Instant::now() < returns && context.pause(2 * PAUSE).await {
+            writes += 1;
+            let key = idle.place_key(format!("{MIRRORED_PREFIX}{}", writes % MIRRORED_KEYS));
+            let result =
+                if writes.is_multiple_of(3) { client.delete(key).await } else { client.put(key, "copied").await };
+            monitor.require(task, result);
+        }
+
+        let resumed = client.watch_prefix(MIRRORED_PREFIX).after(token.clone()).catch_up().await;
+        let Some(mut watching) = monitor.require(task, resumed) else { continue };
+        match timeout(CATCH_UP_TIMEOUT, update_copy(context, task, &mut watching, &mut copy)).await {
+            Ok(catch_ups) => {
+                monitor.log(format_args!("{task} is up to date after {secs} s, with {catch_ups} catch-ups"))
+            }
+            Err(_) => monitor.fail_unless_killed(CATCH_UP_TIMEOUT, format_args!("{task} has a wrong copy: {copy:?}")),
+        }
+        token = watching.token();
+    }
+}
+
+/// Applies the events of `watching` to `copy` until it has the keys and revisions of a scan. Returns the number of
+/// catch-ups on the way.
+async fn update_copy(
+    context: &Context,
+    task: TaskId,
+    watching: &mut Watching,
+    copy: &mut BTreeMap<Vec<u8>, Revision>,
+) -> usize {
+    let monitor = &context.monitor;
+    let mut catch_ups = 0;
+    loop {
+        while let Ok(Some(result)) = timeout(PAUSE, watching.next()).await {
+            let (key, revision, exists) = match monitor.require(task, result) {
+                Some(Event::Put(entry) | Event::Exists(entry)) => (entry.key, entry.revision, true),
+                Some(Event::Delete { key, revision }) => (key, revision, false),
+                Some(Event::HistoryLost) => {
+                    monitor.fail(format_args!("{task} lost its history"));
+                    copy.clear();
+                    continue;
+                }
+                other => {
+                    catch_ups += usize::from(other == Some(Event::CaughtUp));
+                    continue;
+                }
+            };
+            let last = if exists { copy.insert(key.to_vec(), revision) } else { copy.remove(&key[..]) };
+            if last > Some(revision) {
+                monitor.fail(format_args!("{task} received revision {revision} of a key after {last:?}"));
+            }
+        }
+
+        // Scan each time, because a write that failed during the kill can be applied late.
+        let scan = monitor.require(task, context.client(task).scan_prefix(MIRRORED_PREFIX).keys_only().await);
+        let scan = scan.map(|entries| BTreeMap::from_iter(entries.iter().map(|it| (it.key.to_vec(), it.revision))));
+        if scan.as_ref() == Some(&*copy) {
+            return catch_ups;
         }
     }
 }

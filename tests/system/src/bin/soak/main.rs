@@ -7,7 +7,8 @@
 //! - Each spell of load runs the workloads of `chaos --data --topics` at a lower rate, checks their results, and
 //!   deletes their keys. They cover transactions, counters, contended locks, watches, expiry and topics.
 //! - [Long-lived clients](clients) keep their locks, watch and queue for the whole run, and overwrite [large
-//!   values](keys), which rolls the WAL over. A third of the shards hold data, but are idle after the initial fill.
+//!   values](keys), which rolls the WAL over. One goes offline for minutes, and must catch up. A third of the shards
+//!   hold data, but are idle after the initial fill.
 //! - `kv backup` runs regularly. The last backup is restored to a new node, and its large values are compared.
 //!
 //! The run must meet these requirements, otherwise the exit status is 1:

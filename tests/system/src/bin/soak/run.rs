@@ -286,7 +286,7 @@ impl Run<'_> {
 
     /// Starts the workloads of one step. Returns `None` if that fails.
     async fn start_load(&self, seed: u64) -> Option<DataLoad> {
-        let chosen = WorkloadSelection { data: true, topics: true, ..WorkloadSelection::default() };
+        let chosen = WorkloadSelection { data: true, topics: true, owns_cluster: true, ..WorkloadSelection::default() };
         let tuning = Tuning {
             slowdown: self.options.slowdown,
             idle: self.context.idle.clone(),

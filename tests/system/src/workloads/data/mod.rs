@@ -8,6 +8,7 @@
 //! | [`seats`] | transactions that scan a range and add to it never exceed its capacity, and never see the same contents |
 //! | [`readers`] | transactions that read one key never commit on a stale value, and its writer gets through |
 //! | [`watches`] | each watcher receives each acknowledged put once and in order, unless it is first notified of lost history; a final scan agrees |
+//! | [`watches::offline`] | a consumer that goes offline only skips changes during a catch-up, never goes backwards, and ends with an exact copy |
 //! | [`locks`] | fencing tokens increase, and no fenced write commits after a later holder acquired the lock |
 //! | [`deadlines`] | no key expires early, and all keys expire eventually |
 //! | [`topics`] | no message is lost or duplicated, and each consumer group counts each message once |
@@ -74,8 +75,12 @@ pub struct DataLoad {
 /// Selects which of the invariant-checking workloads to run.
 #[derive(Clone, Debug, Default)]
 pub struct WorkloadSelection {
-    /// Whether to run the `transfers`, `sales`, `seats`, `readers`, `watches`, `locks` and `deadlines` workloads.
+    /// Whether to run the `transfers`, `sales`, `seats`, `readers`, `watches`, `catch-ups`, `locks` and `deadlines`
+    /// workloads.
     pub data: bool,
+    /// Whether the run started the cluster, so that nobody recovers it or shortens its retention of deletes. A watch
+    /// that allows catch-ups must then never lose its history, unless the cluster has yet to be upgraded.
+    pub owns_cluster: bool,
     /// Whether to run the `topics` workload. It requires nodes that support topics, and permissions on more keys than
     /// the other workloads need.
     pub topics: bool,
@@ -183,6 +188,7 @@ impl DataLoad {
                 tokio::spawn(seats::run(task("seats"))),
                 tokio::spawn(readers::run(task("readers"))),
                 tokio::spawn(watches::run(task("watches"))),
+                tokio::spawn(watches::offline::run(task("catch-ups"), chosen.owns_cluster)),
                 tokio::spawn(locks::run(task("locks"))),
                 tokio::spawn(deadlines::run(task("deadlines"))),
             ]);

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use kv_client::{
-    Client, ClientBuilder, ErrorKind, Event, NodeId, Outcome, Revision, Transaction,
+    Client, ClientBuilder, ErrorKind, Event, NodeId, Outcome, Revision, Transaction, WatchToken,
     admin::{Limits, Rights, Standing},
 };
 use kv_core::level::Level;
@@ -113,12 +113,80 @@ async fn check_watch(client: &Client, folder: &Path) {
     }
 }
 
+/// The revision of each key, except for `soon`, which may expire at any time.
+type Revisions = BTreeMap<Vec<u8>, Revision>;
+
+async fn scan_revisions(client: &Client) -> Revisions {
+    let entries = client.scan(..).await.unwrap().into_iter().filter(|entry| entry.key != "soon");
+    entries.map(|entry| (entry.key.to_vec(), entry.revision)).collect()
+}
+
+/// Resumes from `token` with catch-ups allowed, until the events have made `copy` equal to a scan. Returns the events
+/// that don't name a key.
+async fn update_copy(client: &Client, token: WatchToken, mut copy: Revisions) -> Vec<Event> {
+    let wanted = scan_revisions(client).await;
+    let mut watching = client.watch(..).after(token).catch_up().await.unwrap();
+    let mut markers = Vec::new();
+    let follow = async {
+        while copy != wanted {
+            match watching.next().await.unwrap().unwrap() {
+                Event::Put(entry) | Event::Exists(entry) => _ = copy.insert(entry.key.to_vec(), entry.revision),
+                Event::Delete { key, .. } | Event::Expired { key, .. } => _ = copy.remove(&key[..]),
+                Event::HistoryLost => {
+                    copy.clear();
+                    markers.push(Event::HistoryLost);
+                }
+                marker => markers.push(marker),
+            }
+            copy.remove(b"soon".as_slice());
+        }
+    };
+    let followed = tokio::time::timeout(WAIT, follow).await;
+    assert!(followed.is_ok(), "the watch left a gap: the copy is {copy:?} instead of {wanted:?}");
+    markers
+}
+
+/// Checks that a token from before level 7 leaves no gap if the watch allows catch-ups. The old release recorded
+/// no deletes, so the watch must either resume exactly or report the loss of its history.
+async fn check_old_token(client: &Client, folder: &Path) {
+    let revision = |entry: Value| Revision(entry["revision"].as_u64().unwrap());
+    let copy = listed(folder).into_iter().map(|(key, entry)| (key.into_bytes(), revision(entry))).collect();
+    update_copy(client, text(folder, "watch.token").parse().unwrap(), copy).await;
+}
+
+/// Checks that a watch from after the upgrade catches up on changes to the old release's keys, across a restart.
+async fn check_catch_up(cluster: &mut TestCluster, client: &Client, folder: &Path) {
+    let copy = scan_revisions(client).await;
+    let token = client.watch(..).await.unwrap().token();
+    client.delete("key-1").await.unwrap();
+    client.put("key-2", "changed").await.unwrap();
+
+    (1..=4).for_each(|node| cluster.kill(node).unwrap());
+    let keep_no_history = |config: &mut Config| {
+        config.settings.watch_history_bytes = 0;
+        config.sets_watch_history = true;
+    };
+    for node in 1..=4 {
+        cluster.configure(node, keep_no_history).unwrap();
+        cluster.restart(node).unwrap();
+    }
+    // A replica may briefly have the history that it rebuilds from its Raft log.
+    let catches_up = async || {
+        let markers = update_copy(client, token.clone(), copy.clone()).await;
+        assert!(!markers.contains(&Event::HistoryLost), "{markers:?}");
+        if markers.contains(&Event::CatchingUp) { Ok(()) } else { Err(markers) }
+    };
+    until(WAIT, catches_up).await.expect("the watch catches up");
+    check_old_token(client, folder).await;
+}
+
 async fn check_all(cluster: &TestCluster, folder: &Path) -> Client {
     let client = builder(cluster, "").connect().await.unwrap();
     check_keys(&client, folder).await;
     check_members(&client, folder).await;
     check_users(cluster, &client, folder).await;
     check_watch(&client, folder).await;
+    check_old_token(&client, folder).await;
     client
 }
 
@@ -168,10 +236,11 @@ async fn assert_opens_intact(release: &str, engine: &str) {
         until(WAIT, async || client.get("soon").await.unwrap().map_or(Ok(()), Err)).await.expect("the key expires");
         check_all(&cluster, folder).await;
         drop(cluster);
-        let cluster = start(folder).await;
+        let mut cluster = start(folder).await;
         let client = check_all(&cluster, folder).await;
         assert_eq!(client.scan_prefix("app/").await.unwrap().len(), 44);
         assert_eq!(client.increment("counter", 1).await.unwrap(), 43);
+        check_catch_up(&mut cluster, &client, folder).await;
     };
     tokio::time::timeout(5 * WAIT, whole).await.expect("the test does not hang");
 }

@@ -3,8 +3,11 @@
 //! One watcher keeps the same watch for the whole run. The others repeatedly stop reading, and then resume from their
 //! serialized watch token through a random client. One of those starts by listing the existing entries. At the end, a
 //! scan reads all keys, and every watcher must catch up with the revisions in that scan.
+//!
+//! None of these watchers allows a catch-up. Those that do are in [`offline`].
 
 mod judge;
+pub(super) mod offline;
 
 use std::{
     collections::BTreeMap,
