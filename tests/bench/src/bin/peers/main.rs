@@ -1,7 +1,8 @@
 //! The `peers` benchmark: runs the same workloads against local kv, etcd, NATS and Valkey clusters, one at a time.
 //!
 //! By default it measures steady-state puts and gets, transactions and failover (see [`steady`]). Command-line
-//! options select the other benchmarks: [`bounds`], [`bounds::shapes`], [`members`], [`layouts`] and [`topics`].
+//! options select the other benchmarks: [`bounds`], [`bounds::shapes`], [`bounds::catch_up`], [`members`],
+//! [`layouts`] and [`topics`].
 //!
 //! *Caveats*: the load generator and the servers share one machine. Valkey can lose acknowledged writes, as its
 //! documentation states, and is not linearizable in any configuration. NATS may serve a get from a replica that is
@@ -61,6 +62,8 @@ async fn run(args: &Args) -> Result<(), String> {
         bounds::run(args).await
     } else if let Some(count) = args.shapes {
         bounds::shapes::run(args, count).await
+    } else if args.catch_up {
+        bounds::catch_up::run(args).await
     } else if args.layouts {
         layouts::run(args).await
     } else if !args.members.is_empty() {

@@ -24,11 +24,14 @@ pub(crate) const FAILOVER_SYSTEMS: [Kind; 2] = [Kind::Kv, Kind::Etcd];
 /// transactions and failover.
 #[derive(Debug, Parser)]
 #[command(name = "peers", version, args_override_self = true)]
-#[command(group = ArgGroup::new("other").args(["bounds", "members", "layouts", "topics", "shapes"]))]
+#[command(group = ArgGroup::new("other").args(["bounds", "members", "layouts", "topics", "shapes", "catch_up"]))]
 pub(crate) struct Args {
     /// Path to the kv-server binary. Defaults to the kv-server in the same directory as this executable
     #[arg(long)]
     pub(crate) server: Option<PathBuf>,
+    /// Path to a second kv-server binary to compare against, for --catch-up or as the system kv-baseline
+    #[arg(long, value_name = "SERVER", conflicts_with_all = ["bounds", "members", "layouts", "topics", "shapes"])]
+    pub(crate) baseline: Option<PathBuf>,
     /// Directory for the clusters' data, which must not exist yet. Defaults to a temporary directory
     #[arg(long)]
     pub(crate) data: Option<PathBuf>,
@@ -50,11 +53,15 @@ pub(crate) struct Args {
     /// Draws this many transactions that share counters or keys, measures them on kv and etcd, and prints a Markdown table
     #[arg(long, value_name = "COUNT")]
     pub(crate) shapes: Option<u32>,
+    /// Measures watches that catch up from disk, next to etcd, and prints a Markdown table. With --baseline, also
+    /// compares the cost of deletes and expiries
+    #[arg(long, conflicts_with_all = ["secs", "keys"])]
+    pub(crate) catch_up: bool,
     /// Repeats the shapes of an earlier run. By default, they are new
     #[arg(long, requires = "shapes")]
     pub(crate) seed: Option<u64>,
 
-    /// Number of runs per system, for --members, --layouts, --topics, --shapes and --bounds
+    /// Number of runs per system, for --members, --layouts, --topics, --shapes, --catch-up and --bounds
     #[arg(long, default_value_t = 5, requires = "other", value_parser = value_parser!(u32).range(1..))]
     pub(crate) repeat: u32,
     /// Measured duration of each run in seconds, for --members, --layouts, --shapes and --bounds
@@ -87,9 +94,6 @@ pub(crate) struct Steady {
     /// Defaults to those that the manual shows
     #[arg(long, value_delimiter = ',')]
     callers: Vec<Callers>,
-    /// Path to a second kv-server binary to compare against, reported as the system kv-baseline
-    #[arg(long, value_name = "SERVER")]
-    pub(crate) baseline: Option<PathBuf>,
     /// Extra flags to pass to every kv-server, for example "--memory-bytes 268435456"
     #[arg(long, allow_hyphen_values = true)]
     flags: Option<String>,
@@ -143,7 +147,7 @@ impl Steady {
     /// # Errors
     /// Fails if `--systems` names a system that none of the selected workloads runs against. Also fails unless
     /// `--baseline` is given exactly when the system kv-baseline is benchmarked.
-    pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
+    pub(crate) fn kinds(&self, has_baseline: bool) -> Result<Vec<Kind>, String> {
         let has_load = |kind: &Kind| {
             let fails_over = self.has(FAILOVER) && FAILOVER_SYSTEMS.contains(kind);
             let transacts = !self.cases(contention::loads(), *kind).is_empty();
@@ -157,7 +161,7 @@ impl Steady {
 
         let mut kinds = self.systems.clone();
         if kinds.is_empty() {
-            let has_server = |kind: &Kind| *kind != Kind::KvBaseline || self.baseline.is_some();
+            let has_server = |kind: &Kind| *kind != Kind::KvBaseline || has_baseline;
             kinds.extend(Kind::ALL.into_iter().filter(has_load).filter(has_server));
 
             // The server rejects duplicate flags, so skip any variant whose own flag is already in `--flags`.
@@ -166,7 +170,7 @@ impl Steady {
                 kinds.retain(|kind| *kind != variant || !is_given);
             }
         }
-        if kinds.contains(&Kind::KvBaseline) != self.baseline.is_some() {
+        if kinds.contains(&Kind::KvBaseline) != has_baseline {
             return Err("give --baseline exactly if the system kv-baseline gets a load".to_owned());
         }
         Ok(kinds)
@@ -248,6 +252,14 @@ mod tests {
         assert!(counts("peers", "update", Kind::Etcd).is_empty());
         assert!(counts("peers --loads steady", "sale", Kind::Kv).is_empty());
         assert!(counts("peers --loads sale", "sale", Kind::Nats).is_empty());
+    }
+
+    #[test]
+    fn only_the_steady_state_and_catch_ups_take_a_baseline() {
+        let is_valid = |line: &str| Args::try_parse_from(line.split(' ')).is_ok();
+        assert!(is_valid("peers --baseline old --rounds 1"));
+        assert!(is_valid("peers --catch-up --baseline old --repeat 3"));
+        assert!(!is_valid("peers --layouts --baseline old"));
     }
 
     #[test]

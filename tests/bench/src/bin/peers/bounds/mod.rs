@@ -11,6 +11,7 @@
 //!
 //! *Caveat*: the load generator and the servers share one machine, so any other work on it affects all latencies.
 
+pub(crate) mod catch_up;
 mod cluster;
 mod expiry;
 mod failover;

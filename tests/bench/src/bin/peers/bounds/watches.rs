@@ -162,6 +162,7 @@ impl Watched {
             Self::Key(key) => (bytes(key), Bytes::new()),
             Self::Prefix(prefix) => (bytes(prefix), end_of(prefix)),
         };
-        wire::WatchRequest { create_request: Some(wire::WatchCreateRequest { key, range_end, watch_id: id as i64 }) }
+        let create = wire::WatchCreateRequest { key, range_end, start_revision: 0, watch_id: id as i64 };
+        wire::WatchRequest { create_request: Some(create) }
     }
 }

@@ -173,6 +173,9 @@ pub struct WatchCreateRequest {
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub range_end: ::prost::bytes::Bytes,
+    /// The first revision to deliver, or 0 to start now.
+    #[prost(int64, tag = "3")]
+    pub start_revision: i64,
     #[prost(int64, tag = "7")]
     pub watch_id: i64,
 }

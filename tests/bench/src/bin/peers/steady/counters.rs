@@ -39,7 +39,8 @@ impl Counters {
     }
 }
 
-fn scrape(node: &SocketAddr) -> io::Result<String> {
+/// Returns a node's response to `GET /metrics`. This blocks the thread.
+pub(crate) fn scrape(node: &SocketAddr) -> io::Result<String> {
     let mut stream = TcpStream::connect(node)?;
     stream.set_read_timeout(Some(SCRAPE_WAIT))?;
     // Use HTTP/1.0, so that the response is not chunked and the server closes the connection after it.
@@ -52,7 +53,7 @@ fn scrape(node: &SocketAddr) -> io::Result<String> {
 }
 
 /// Sums all samples in the Prometheus text `metrics` whose name is in `names`. Returns NaN if there are none.
-fn sum(metrics: &str, names: &[&str]) -> f64 {
+pub(crate) fn sum(metrics: &str, names: &[&str]) -> f64 {
     let samples =
         metrics.lines().filter(|line| line.split([' ', '{']).next().is_some_and(|name| names.contains(&name)));
     let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());

@@ -5,7 +5,7 @@
 //! saved after each workload. If a cluster fails, only its own current and remaining workloads are lost.
 
 mod caller;
-mod counters;
+pub(crate) mod counters;
 mod figures;
 mod files;
 mod fill;
@@ -58,7 +58,7 @@ struct Run<'a> {
 /// returns the error at the end.
 pub(crate) async fn run(args: &Args) -> Result<(), String> {
     let options = &args.steady;
-    let kinds = options.kinds()?;
+    let kinds = options.kinds(args.baseline.is_some())?;
     let data = systems::data(args.data.clone())?;
     let setup = measure::setup(args, &kinds, data.path())?;
 

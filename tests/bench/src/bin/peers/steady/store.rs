@@ -52,7 +52,7 @@ impl Store {
         data: &Path,
     ) -> Result<Self, String> {
         let directory = tempfile::tempdir_in(data).map_err(|error| error.to_string())?;
-        let server = if kind == Kind::KvBaseline { &args.steady.baseline } else { &args.server };
+        let server = if kind == Kind::KvBaseline { &args.baseline } else { &args.server };
         let system = System::start(kind, server.clone(), &args.steady.server_flags(), directory.path()).await?;
         let mut store = Self { system, directory };
 

@@ -28,7 +28,7 @@ const CALLERS_OF_A_CLIENT: u32 = 1_024;
 
 /// Returns the path of the kv-server binary: `given` if set, or else the kv-server in the same directory as this
 /// executable.
-pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
+pub(crate) fn program(given: Option<PathBuf>) -> Result<String, String> {
     let server = match given {
         Some(server) => server,
         None => std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("kv-server"),

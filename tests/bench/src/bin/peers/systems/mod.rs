@@ -22,6 +22,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::kv::program as kv_program;
 use crate::{drivers::Driver, options::Args};
 
 /// Number of connections per node for systems that are benchmarked with unary gRPC calls. Several are needed because a
@@ -222,7 +223,7 @@ pub(crate) fn version_of(kind: Kind, args: &Args) -> Result<String, String> {
         Kind::Etcd => return version("etcd", etcd::PACKAGE),
         Kind::Nats => return version("nats-server", nats::PACKAGE),
         Kind::Valkey => return version("valkey-server", redis::PACKAGE),
-        Kind::KvBaseline => &args.steady.baseline,
+        Kind::KvBaseline => &args.baseline,
         _ => &args.server,
     };
     let version = version(&kv::program(server.clone())?, kv::PACKAGE)?;

@@ -75,7 +75,7 @@ struct Sample {
 impl Contender {
     /// Starts a cluster of the system `kind` in a new subdirectory of `data`, and suspends it.
     pub(crate) async fn start(kind: Kind, args: &Args, data: &Path) -> Result<Self, String> {
-        let server = if kind == Kind::KvBaseline { &args.steady.baseline } else { &args.server };
+        let server = if kind == Kind::KvBaseline { &args.baseline } else { &args.server };
         let mut cluster = Cluster::start(kind, server.clone(), &args.steady.server_flags(), data).await?;
         // Starting waits only for a quorum. Resuming probes every node, so that none is suspended during its startup.
         cluster.system.resume().await?;
