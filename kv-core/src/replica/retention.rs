@@ -85,3 +85,56 @@ impl Replica {
         Retention::of(cx.settings, self.size.bytes).due_trim(&state.header().deletions, self.machine.time(cx))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::record::deletions::Slice;
+
+    const RETENTION: Retention = Retention { micros: 2_400, bytes: 800 };
+
+    /// Returns three slices of `bytes` each, which were closed at the times 100, 200 and 300.
+    fn three_slices(bytes: u64) -> Deletions {
+        let slice = |number: u64| Slice { last: Revision(10 * number), bytes, time: LogTime(100 * number) };
+        Deletions { slices: (1..=3).map(slice).collect(), trimmed_at: LogTime(300), ..Deletions::default() }
+    }
+
+    fn trim(horizon: u64, is_off: bool) -> Command {
+        Command::TrimDeletions { horizon: Revision(horizon), is_off }
+    }
+
+    #[test]
+    fn a_shard_without_rows_never_trims() {
+        assert_eq!(RETENTION.due_trim(&Deletions::default(), LogTime(1_000_000)), None);
+    }
+
+    #[test]
+    fn a_slice_is_closed_by_age_or_by_size() {
+        let open = |open_bytes| Deletions { open_bytes, ..three_slices(10) };
+        assert_eq!(RETENTION.due_trim(&open(100), LogTime(399)), None);
+        assert_eq!(RETENTION.due_trim(&open(100), LogTime(400)), Some(trim(0, false)));
+        assert_eq!(RETENTION.due_trim(&open(101), LogTime(300)), Some(trim(0, false)));
+    }
+
+    #[test]
+    fn only_slices_beyond_the_retention_or_the_budget_are_forgotten() {
+        assert_eq!(RETENTION.due_trim(&three_slices(10), LogTime(2_499)), Some(trim(0, false)));
+        assert_eq!(RETENTION.due_trim(&three_slices(10), LogTime(2_600)), Some(trim(20, false)));
+        assert_eq!(RETENTION.due_trim(&three_slices(400), LogTime(300)), Some(trim(10, false)));
+    }
+
+    #[test]
+    fn turning_the_retention_off_or_on_takes_one_trim() {
+        let off = Retention { micros: 0, ..RETENTION };
+        let without_rows = Deletions { horizon: Revision(30), is_off: true, ..Deletions::default() };
+        assert_eq!(off.due_trim(&three_slices(10), LogTime(300)), Some(trim(30, true)));
+        assert_eq!(off.due_trim(&without_rows, LogTime(9_000)), None);
+        assert_eq!(RETENTION.due_trim(&without_rows, LogTime(9_000)), Some(trim(30, false)));
+    }
+
+    #[test]
+    fn the_automatic_budget_grows_with_the_data() {
+        assert_eq!(Retention::of(&Settings::default(), 0).bytes, 16 << 20);
+        assert_eq!(Retention::of(&Settings::default(), 1_000_000_000).bytes, 50_000_000);
+    }
+}

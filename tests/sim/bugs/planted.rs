@@ -1,8 +1,8 @@
 //! Runtime switches for mutants (deliberately planted bugs). `sim --mutants` adds this module to its copy of kv-core.
 //!
 //! The `KV_PLANTED` environment variable names the enabled mutant. The thread-local cells give some mutants things that
-//! the core deliberately doesn't have: a global clock, a counter, and a way for a shard's change history to inspect its
-//! watches.
+//! the core deliberately doesn't have: a global clock, a counter, a way for a shard's change history to inspect its
+//! watches, and a way for a compaction to see the live state.
 
 use std::{cell::Cell, env, sync::LazyLock};
 
@@ -32,6 +32,7 @@ macro_rules! assert_eq {
 thread_local! {
     static NOW_MICROS: Cell<u64> = const { Cell::new(0) };
     static WATCHED: Cell<Option<Revision>> = const { Cell::new(None) };
+    static HORIZON: Cell<Revision> = const { Cell::new(Revision(0)) };
     static DRAWN: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -68,4 +69,14 @@ pub fn set_watched(after: Option<Revision>) {
 /// bugs) use this.
 pub fn watched() -> Option<Revision> {
     WATCHED.get()
+}
+
+/// Records the deletion horizon of the data shard that is applying a command.
+pub fn set_horizon(horizon: Revision) {
+    HORIZON.set(horizon);
+}
+
+/// Returns the deletion horizon that `set_horizon` recorded last.
+pub fn horizon() -> Revision {
+    HORIZON.get()
 }

@@ -434,6 +434,7 @@ mod tests {
                 size,
                 dropped_children: 0,
                 dropped_bytes: 0,
+                deletion_bytes: 0,
             }
         }
 

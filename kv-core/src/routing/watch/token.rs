@@ -269,6 +269,57 @@ fn hash(bytes: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
+    fn catching_up_token() -> WatchToken {
+        WatchToken::at(ClusterId(7), &KeyRange::prefix(b"a/"), Revision(300), None)
+            .catching_up(Revision(7), "a/5".into())
+    }
+
+    #[test]
+    fn a_token_in_a_catch_up_has_format_3() {
+        let mut token = catching_up_token();
+        token.positions[0].next_since = Some(Revision(9));
+        let bytes = token.encode();
+        assert_eq!(bytes[0], 3);
+        // The hashes of the cluster and the range come before this part, and the checksum comes after it.
+        assert_eq!(crate::model::codec::hex(&bytes[9..bytes.len() - 4]), "000001ffffffffffffffff001bac0203612f350709");
+        assert_eq!(WatchToken::decode(&bytes), Ok(token));
+    }
+
+    #[test]
+    fn a_token_with_an_impossible_catch_up_is_rejected() {
+        let edits: [fn(&mut WatchToken); 5] = [
+            |token| token.is_catching_up = false,
+            |token| token.is_listing = true,
+            |token| token.positions[0].unlisted = None,
+            |token| token.positions[0].since = Some(Revision(301)),
+            |token| token.positions[0].next_since = token.positions[0].since.take(),
+        ];
+        for edit in edits {
+            let mut token = catching_up_token();
+            edit(&mut token);
+            assert!(WatchToken::decode(&token.encode()).is_err(), "{token:?}");
+        }
+    }
+
+    #[test]
+    fn an_event_of_a_catch_up_moves_the_cursor_and_a_live_change_moves_the_revision() {
+        use crate::model::types::{Key, Value};
+
+        let delete = |name: &'static str, place| Event {
+            kind: EventKind::Delete,
+            key: Key::new(name).unwrap(),
+            revision: Revision(place),
+            place: Revision(place),
+            value: Value::default(),
+        };
+        let mut token = catching_up_token();
+        token.pass(&delete("a/5", 8));
+        assert_eq!(token.first_place().0, Some(Revision(300)));
+        token.pass(&delete("a/5", 301));
+        assert_eq!(token.first_place().0, Some(Revision(301)));
+        assert_eq!(token.positions[0].unlisted, Some(successor(b"a/5")));
+    }
+
     #[test]
     fn a_token_is_accepted_only_if_intact_and_for_the_same_watch() {
         let cluster = ClusterId(7);

@@ -19,29 +19,29 @@ use crate::{
 const KEYS: usize = 1_200;
 
 /// A deterministic pseudorandom number generator.
-struct Random {
-    seed: u64,
-    drawn: u64,
+pub(super) struct Random {
+    pub(super) seed: u64,
+    pub(super) drawn: u64,
 }
 
 impl Random {
-    fn below(&mut self, end: usize) -> usize {
+    pub(super) fn below(&mut self, end: usize) -> usize {
         self.drawn += 1;
         (xxh3_64_with_seed(&self.drawn.to_le_bytes(), self.seed) % end as u64) as usize
     }
 
     /// Returns a random range of at most `count_max` consecutive key numbers.
-    fn run(&mut self, count_max: usize) -> Range<usize> {
+    pub(super) fn run(&mut self, count_max: usize) -> Range<usize> {
         let first = self.below(KEYS);
         first..KEYS.min(first + 1 + self.below(count_max))
     }
 }
 
-fn name(number: usize) -> Key {
+pub(super) fn name(number: usize) -> Key {
     Key::new(format!("{number:05}")).unwrap()
 }
 
-fn range_of(keys: Range<usize>) -> KeyRange {
+pub(super) fn range_of(keys: Range<usize>) -> KeyRange {
     KeyRange { from: name(keys.start).as_bytes().clone(), to: Some(name(keys.end).as_bytes().clone()) }
 }
 

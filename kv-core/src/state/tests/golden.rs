@@ -4,14 +4,20 @@ use super::*;
 use crate::{
     model::{
         codec::hex,
-        command::{Previous, RejectedWrite, Transacted},
+        command::{Previous, RejectedWrite, Transacted, decode_batch, encode_batch},
         counter::IncrementError,
-        types::{NodeId, Position, UserId},
+        level::Level,
+        shard_map::{ReplicaPlace, Split},
+        types::{Generation, LogTime, NodeId, Position, ShardId, UserId},
     },
     state::{
         record::{
-            Footer, TERMS_MAX,
-            codec::{decode_footer, encode_entry, encode_footer, session_key},
+            Footer, SplitChild, TERMS_MAX,
+            codec::{
+                StoredEntry, decode_footer, deletion_key, encode_entry, encode_footer, peek_record, place_of,
+                session_key,
+            },
+            deletions::{DeletionRow, Deletions, Slice},
         },
         sessions::{CachedOutcome, decode_session, encode_session, sequences::SequenceMap},
     },
@@ -45,6 +51,69 @@ fn keys_and_entries() {
     assert_eq!(hex(&encode_entry(Revision(300), &value(b"xy"))), "ac027879");
     assert_eq!(session_of_key(&session_key(SessionId(258))), Some(SessionId(258)));
     assert_eq!(session_of_key(&node_key(NodeId(3))), None);
+}
+
+#[test]
+fn an_entry_with_a_place() {
+    let entry = Entry { revision: Revision(300), value: value(b"xy") };
+    for (place, deadline, golden) in [
+        (300, None, "ac027879"),
+        (300, Some(LogTime(5)), "0005ac027879"),
+        (302, None, "000002ac027879"),
+        (302, Some(LogTime(5)), "0000020005ac027879"),
+    ] {
+        let stored = StoredEntry { entry: entry.clone(), deadline, place: Revision(place) };
+        let encoded = stored.encode();
+        assert_eq!(hex(&encoded), golden);
+        assert_eq!(peek_record(&encoded), Some((Revision(place), &b"xy"[..])));
+        assert_eq!(decode_record(encoded), Ok(stored));
+    }
+    assert!(decode_record(Bytes::from_static(&[0, 0, 0, 7])).is_err(), "a distance of 0 has a shorter encoding");
+}
+
+#[test]
+fn a_deletion_row() {
+    let row = DeletionRow { place: Revision(302), revision: Revision(300), is_expiry: true };
+    assert_eq!(&deletion_key(&key(0))[..], b"xa");
+    assert_eq!(hex(&row.encode()), "ae020201");
+    assert_eq!(place_of(b"xa", &row.encode()), Revision(302));
+    assert_eq!(DeletionRow::decode(Bytes::copy_from_slice(&row.encode())), Ok(row));
+}
+
+#[test]
+fn a_trim_of_deletions() {
+    let commands = [Command::TrimDeletions { horizon: Revision(300), is_off: true }];
+    let encoded = encode_batch(&commands);
+    assert!(hex(&encoded).ends_with("16ac0201"), "{}", hex(&encoded));
+    assert_eq!(decode_batch(&encoded).unwrap(), commands);
+}
+
+#[test]
+fn a_footer_with_deletions_and_a_split_child() {
+    let mut footer = footer();
+    let header = &mut footer.header;
+    header.level = Level::CATCH_UPS;
+    header.arc = Some(HALF);
+    header.generations = vec![(Generation(3), Revision(0)), (Generation(4), Revision(10))];
+    header.deletions = Deletions {
+        horizon: Revision(200),
+        horizon_time: LogTime(5),
+        unrecorded: Revision(6),
+        slices: vec![Slice { last: Revision(210), bytes: 9, time: LogTime(8) }],
+        open_bytes: 7,
+        trimmed_at: LogTime(8),
+        is_off: false,
+    };
+    let replicas = vec![ReplicaPlace { replica: ReplicaId(9), node: NodeId(1) }];
+    let split = Split { child: ShardId(7), cut: Position(1 << 63), epoch: Epoch(2), replicas, ready: Vec::new() };
+    header.offshoots = vec![SplitChild::of(&split, Position(u64::MAX), header)];
+
+    // Level 7 appends the shard's deletions, and then the child's generations and deletions. The digest comes last.
+    let mut encoded = Vec::new();
+    encode_footer(&footer, &mut encoded);
+    let golden = "c801050607080001d2010908020300040ac801050607080001d201090802010000000000000000000000000000";
+    assert!(hex(&encoded).ends_with(golden), "{}", hex(&encoded));
+    assert_eq!(decode_footer(&mut Reader::new(encoded.into())), Ok(footer));
 }
 
 #[test]
@@ -134,6 +203,8 @@ proptest! {
         let bytes = Bytes::from(bytes);
         let _ = decode_session(bytes.clone());
         let _ = decode_footer(&mut Reader::new(bytes.clone()));
+        let _ = DeletionRow::decode(bytes.clone());
+        let _ = peek_record(&bytes);
         let _ = decode_record(bytes);
     }
 }

@@ -4,6 +4,7 @@
 //! memtable can be frozen or flushed to the key index, or the state can be reloaded. It must then behave exactly like a
 //! replica that did none of this.
 
+mod changed;
 mod data;
 mod dropped;
 mod gaps;

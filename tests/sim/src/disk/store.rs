@@ -17,6 +17,7 @@ use bytes::Bytes;
 use kv_core::{
     disk::{NotRead, Replaced, Scanned, Span, StateStore, StoreError},
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, RowCache, SECTION_BYTES},
+    state::record::SPACE_DELETIONS,
     types::{LogIndex, ReplicaId},
 };
 
@@ -177,6 +178,16 @@ impl MemoryStore {
     /// Returns the number of bytes that scans have read since the last call, and resets the counter.
     pub fn take_scanned_bytes(&self) -> usize {
         std::mem::take(&mut self.inner.borrow_mut().scanned_bytes)
+    }
+
+    /// Returns the log index of a replica's newest checkpoint file, and the deletion rows that its files hold. Triggers
+    /// no injected faults. Returns `None` if the replica has no files, or if they are unreadable.
+    #[must_use]
+    pub fn deletion_rows(&self, replica: ReplicaId) -> Option<(LogIndex, Vec<(Bytes, Bytes)>)> {
+        let inner = self.inner.borrow();
+        let tree = inner.trees.get(&replica)?;
+        let index = tree.files().last()?.path().rsplit_once('-')?.1.parse().ok()?;
+        Some((LogIndex(index), tree.range(&[SPACE_DELETIONS], usize::MAX).ok()?))
     }
 
     /// Returns the hashes of the checkpoint files whose index is persisted.

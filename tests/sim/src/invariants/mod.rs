@@ -14,6 +14,7 @@
 //! | A write takes effect only once | Raft thesis 6.3 | [`requests::exactly_once`] | each fact, and the history |
 //! | Only a bounded suffix of async writes can be lost | kv | [`requests::async_suffix`] | each fact |
 //! | Outcomes and states match a reference model | kv | [`model`] | each fact |
+//! | A replica's deletion rows above the horizon are the true deletes | kv | [`model`] | each reported digest |
 //! | A divergent state is detected and does not spread | kv | [`raft::same_state_at_mark`] | each fact |
 //! | `wait_durable` results are correct | kv | [`requests::durable_truth`] | each fact, and the history |
 //! | A read returns an applied entry, which is never lost | kv | [`requests::nothing_read_vanishes`] | each fact, and the history |
@@ -22,7 +23,7 @@
 //! | Revisions increase in real-time order | kv | [`revisions`] | the history |
 //! | Each key's operations are linearizable | Herlihy and Wing 1990 | [`linearizability`] | the history |
 //! | A scan returns each key that existed throughout, once and in order | kv | [`data::scan`] | each scan |
-//! | A watch delivers each change once and in order, or reports lost history | kv | [`data::watch`] | each event, and after faults stop |
+//! | A watch delivers each change once and in order, except in a catch-up, or reports lost history for a reason | kv | [`data::watch`] | each event, and after faults stop |
 //! | A transaction executes once, during its request, and the client gets that outcome | kv | [`data::atomic`] | each response |
 //! | No key expires early | kv | [`data::expiry`] | each expiry |
 //! | A backup has every earlier write and no partial transaction | kv | [`data::backup`] | each backup |
@@ -114,6 +115,12 @@ impl Checkers {
     pub fn reset_after_loss(&mut self, model: model::Model) {
         self.model = model;
         self.is_after_loss = true;
+    }
+
+    /// Returns whether the cluster lost committed entries, so that the model no longer knows the shards' past.
+    #[must_use]
+    pub fn is_after_loss(&self) -> bool {
+        self.is_after_loss
     }
 
     /// Returns the reference model of the shards' state machines.

@@ -48,7 +48,7 @@ const SOURCE_DIRECTORIES: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
 /// The kinds of simulator run that can be used to find a planted bug (mutant). A `.bug` file selects one with its
 /// `search` key. `seeds` means ordinary runs, and every other name is a command-line option of `sim`.
-pub const SEARCHES: [&str; 15] = [
+pub const SEARCHES: [&str; 16] = [
     "seeds",
     "overload",
     "changes",
@@ -64,6 +64,7 @@ pub const SEARCHES: [&str; 15] = [
     "troubles",
     "wakes",
     "liveness",
+    "catch-ups",
 ];
 
 /// A planted bug (mutant), parsed from its `.bug` file.

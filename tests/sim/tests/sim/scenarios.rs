@@ -35,6 +35,11 @@ fn nothing_that_a_caller_waits_for_needs_a_tick() {
 }
 
 #[test]
+fn watches_that_were_offline_catch_up_or_report_their_loss() {
+    play_twice(limits::catch_ups::SCENARIO_COUNT, limits::catch_ups::run);
+}
+
+#[test]
 fn a_wait_for_durability_needs_no_tick_behind_the_probe_of_a_read() {
     assert_eq!(wakeups::run(14, Trace::new(None)).failure, None);
 }

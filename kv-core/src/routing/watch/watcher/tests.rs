@@ -6,13 +6,22 @@ use crate::{membership::bootstrap::tests::record, model::types::Revision};
 /// Returns a watch that has already started, and the shard map of a cluster with one shard on three nodes.
 fn started() -> (Watcher, CheckedMap) {
     let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
-    let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
+    let mut watcher =
+        Watcher::new(KeyRange::default(), Start::Now, WatchOptions::default(), ClusterId(1), &map).unwrap();
     let call = watcher.next_calls(&map, NodeId(1)).remove(0);
     let arc = call.request.arc;
     let shard = call.shard;
     let revision = Revision(7);
-    let changes =
-        Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None };
+    let changes = Changes {
+        arc,
+        shard,
+        revision,
+        generation: None,
+        changes: Vec::new(),
+        missed_after: None,
+        listed: Vec::new(),
+        unlisted: None,
+    };
     assert_eq!(watcher.handle_response(call.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
     (watcher, map)
 }
@@ -51,7 +60,16 @@ fn no_changes_up_to(revision: u64, call: &WatchCall, unlisted: Option<Bytes>) ->
     let arc = call.request.arc;
     let shard = call.shard;
     let revision = Revision(revision);
-    Ok(Some(Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted }))
+    Ok(Some(Changes {
+        arc,
+        shard,
+        revision,
+        generation: None,
+        changes: Vec::new(),
+        missed_after: None,
+        listed: Vec::new(),
+        unlisted,
+    }))
 }
 
 #[test]
@@ -89,7 +107,8 @@ fn a_position_that_a_replica_renews_early_is_reported() {
 #[test]
 fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
     let map = CheckedMap::new(record(3, 100, 3).layout()).unwrap();
-    let mut watcher = Watcher::new(KeyRange::default(), Start::Initial, false, ClusterId(1), &map).unwrap();
+    let mut watcher =
+        Watcher::new(KeyRange::default(), Start::Initial, WatchOptions::default(), ClusterId(1), &map).unwrap();
     let mut last = None;
     while last != Some(News::Synced) {
         let calls = watcher.next_calls(&map, NodeId(1));
@@ -133,7 +152,8 @@ fn a_node_without_a_replica_asks_its_own_zone_first() {
     }
 
     let map = CheckedMap::new(map).unwrap();
-    let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
+    let mut watcher =
+        Watcher::new(KeyRange::default(), Start::Now, WatchOptions::default(), ClusterId(1), &map).unwrap();
     let call = watcher.next_calls(&map, own).remove(0);
     assert_eq!(call.node, replicas[2]);
 

@@ -161,6 +161,9 @@ struct Arguments {
     /// cycle through the scenarios.
     #[arg(long)]
     wakes: bool,
+    /// Runs scenarios in which watches go offline and catch up. Consecutive seeds cycle through the scenarios.
+    #[arg(long)]
+    catch_ups: bool,
     /// With `--networks`: the index of the first network topology to run.
     #[arg(long, default_value_t = 0)]
     from: usize,
@@ -216,6 +219,9 @@ fn main() -> ExitCode {
     }
     if arguments.wakes {
         return scenarios::run_suite(&arguments, "--wakes", wakeups::run);
+    }
+    if arguments.catch_ups {
+        return scenarios::run_suite(&arguments, "--catch-ups", limits::catch_ups::run);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);

@@ -201,6 +201,7 @@ impl MutantWorkspace {
             "pauses" => pauses::SCENARIO_COUNT,
             "troubles" => sustained_faults::SCENARIO_COUNT,
             "wakes" => wakeups::SCENARIO_COUNT,
+            "catch-ups" => limits::catch_ups::SCENARIO_COUNT,
             _ => 1,
         };
         let runs = (CONTROL_RUNS * scenarios).to_string();

@@ -1,5 +1,5 @@
-//! `sim --changes`, `--limits`, `--pauses`, `--troubles` and `--wakes`: scenario suites, in which consecutive seeds
-//! cycle through the scenarios.
+//! `sim --changes`, `--limits`, `--pauses`, `--troubles`, `--wakes` and `--catch-ups`: scenario suites, in which
+//! consecutive seeds cycle through the scenarios.
 
 use std::process::ExitCode;
 

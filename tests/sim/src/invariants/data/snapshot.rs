@@ -204,7 +204,7 @@ mod tests {
     /// Returns a shard state with a single key at revision 1 that expires in 5 ms.
     fn state(arc: Arc) -> EarlierState {
         let Found { key, entry, .. } = found(1, None);
-        let entries = [(key, StoredEntry { entry, deadline: Some(LogTime(5_000)) })].into();
+        let entries = [(key, StoredEntry { place: entry.revision, entry, deadline: Some(LogTime(5_000)) })].into();
         EarlierState { arc, time: LogTime(0), entries, locks: [].into(), list: [].into() }
     }
 

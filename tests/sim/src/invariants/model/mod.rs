@@ -13,6 +13,8 @@
 //! core's own state machine ([`meta`] explains what that still verifies). Topics also use the core's logic, and are
 //! checked by [`super::data::topics`].
 //!
+//! Digests leave deletion rows out, so the rows in each replica's checkpoint files are compared separately.
+//!
 //! *Not checked*: which state a client may read at what time. Other properties cover that.
 
 mod meta;
@@ -23,6 +25,7 @@ pub(super) mod tests;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use kv_core::{
     bootstrap::configuration,
     command::{
@@ -372,6 +375,18 @@ impl Model {
         match &history.state {
             State::Users(users) => Some(users.state_at(index)),
             State::Meta(_) => None,
+        }
+    }
+
+    /// Compares the deletion rows in a replica's checkpoint at `index` with the shard's true deletes. Checks nothing if
+    /// the index is not committed.
+    ///
+    /// # Errors
+    /// Fails if a row above the horizon is missing, wrong or invented.
+    pub fn check_deletion_rows(&self, shard: ShardId, index: LogIndex, rows: &[(Bytes, Bytes)]) -> Result<(), String> {
+        match self.shards.get(&shard).filter(|history| history.digest_at(index).is_some()) {
+            Some(ShardHistory { state: State::Users(users), .. }) => users.check_deletion_rows(index, rows),
+            _ => Ok(()),
         }
     }
 

@@ -105,6 +105,7 @@ impl Plan {
         plan.draw_data();
         plan.draw_leases();
         plan.draw_snapshots();
+        plan.draw_catch_ups();
 
         // At 50 records per second, a single checkpoint takes a minute, and a move needs several checkpoints.
         if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {

@@ -72,7 +72,7 @@ impl Plan {
                 active_bytes_max apply_bytes_max tables_bytes_max kept_bytes_max kept_node_bytes_max uncommitted_bytes_max
                 async_commands_max async_bytes_max async_micros_max waiting_requests_max block_bytes_max log_bytes_max
                 disk_reserve_bytes stream_ticks_max raise_ticks silence_ticks split_bytes shards_per_node move_bytes_per_second
-                watch_history_bytes read_lease spare_bytes_max;
+                watch_history_bytes catch_up_hours catch_up_hour_micros catch_up_bytes read_lease spare_bytes_max;
             inbox: requests_max wait_micros_max peer_bytes_max turn_inputs_max turn_bytes_max;
             costs: turn_micros input_micros sync_micros_min sync_micros_max install_micros_max step_micros start_micros;
             links: delay_micros_min jitter_micros ordered drop_ppm duplicate_ppm late_ppm late_micros_max reported_percent;
@@ -89,7 +89,7 @@ impl Plan {
             members: older upgrades back_percent joins hosted moves stands splits own_splits users settings has_zones zone_nodes kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent
-                shared_percent rush_percent partitions publish_millis forge_millis;
+                catch_up_percent shared_percent rush_percent partitions publish_millis forge_millis;
             backups: operators pause_micros_max delay_micros_max lopsided_percent;
             snapshots: readers users pause_micros_max keep_micros_max abandoned_percent fault_ppm replaced_files_max;
             liveness: is_checked cuts_links has_contention hot_keys cycle_writers hot_writes_percent;

@@ -236,6 +236,8 @@ impl World {
             generation: None,
             unlisted: None,
             keys_only: false,
+            catch_up: true,
+            since: None,
         };
         let id = self.ask_for_answer(leader, shard, Operation::Changes(Box::new(request)));
         self.run_until(self.now + 1_000_000);

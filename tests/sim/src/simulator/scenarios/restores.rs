@@ -286,5 +286,7 @@ fn changes_after(place: Option<&Changes>) -> Operation {
         generation: place.and_then(|place| place.generation),
         unlisted: None,
         keys_only: false,
+        catch_up: true,
+        since: None,
     }))
 }

@@ -239,6 +239,8 @@ impl Run {
             generation: None,
             unlisted: None,
             keys_only: false,
+            catch_up: false,
+            since: None,
         };
         (self.ask(node, Operation::Changes(Box::new(request))), range)
     }

@@ -7,6 +7,7 @@
 
 mod backup_reads;
 mod bench;
+mod catch_ups;
 mod compaction_headroom;
 mod compactions;
 mod compression;

@@ -23,6 +23,7 @@ use kv_core::{
         record::{
             Footer, SplitChild, StateHeader,
             codec::{StoredEntry, decode_footer, decode_record, encode_entry, encode_footer, node_key},
+            deletions::{Deletions, Slice},
         },
         transactions::locks::{Intent, KeyLock},
     },
@@ -233,13 +234,15 @@ fn state() {
         revision: Revision(7),
         level: Level::MEMBERS,
         time: LogTime(5),
-        generation: None,
+        generations: Vec::new(),
+        deletions: Deletions::default(),
         restore: Restore::default(),
     };
     let header = StateHeader {
         generations: Vec::new(),
         dropped: Vec::new(),
         notes: BackupNotes::default(),
+        deletions: Deletions::default(),
         index: LogIndex(40),
         term: Term(3),
         arc: Some(Arc { first: Position(0), last: Position(u64::MAX) }),
@@ -258,7 +261,12 @@ fn state() {
     encode_footer(&Footer { header: header.clone(), digest: Digest(5) }, &mut footer);
     let mut with_dropped = Vec::new();
     let notes = BackupNotes { backup_seconds: 9, restore: Restore { number: 1, backup: 7, progress: 2 } };
-    let newest = StateHeader { level: Level::NEWEST, dropped: vec![DROPPED], notes, ..header.clone() };
+    let slices = vec![Slice { last: Revision(6), bytes: 40, time: LogTime(8) }];
+    let deletions = Deletions { horizon: Revision(2), slices, ..Deletions::default() };
+    let generations = vec![(kv_core::types::Generation(3), Revision(0)), (kv_core::types::Generation(4), Revision(5))];
+    let mut newest =
+        StateHeader { level: Level::NEWEST, dropped: vec![DROPPED], notes, deletions, generations, ..header.clone() };
+    newest.offshoots = vec![SplitChild::of(&split(), Position(u64::MAX), &newest)];
     encode_footer(&Footer { header: newest, digest: Digest(5) }, &mut with_dropped);
 
     let mut node = Vec::new();
@@ -300,6 +308,7 @@ fn state() {
             &StoredEntry {
                 entry: Entry { revision: Revision(3), value: Value::default() },
                 deadline: Some(LogTime(900)),
+                place: Revision(5),
             }
             .encode(),
         ),

@@ -107,6 +107,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         Command::Recover { level: Level::MEMBERS, last: Position(9), bump: None },
         Command::BeginGeneration(kv_core::types::Generation(7)),
         Command::TrimSessions(9),
+        Command::TrimDeletions { horizon: Revision(9), is_off: false },
         Command::Note(Box::default()),
         Command::Restore(1, Box::default()),
         Command::Recover {

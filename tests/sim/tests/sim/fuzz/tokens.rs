@@ -13,8 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{bounded, mode, samples, sized, with_mode};
 
 /// Memory limit for decoding a watch token or scan partition, as a multiple of the input size. The smallest stream
-/// position in a watch token is encoded in 10 bytes, and takes about 90 bytes in memory.
-const MEMORY_FACTOR: u64 = 10;
+/// position in a watch token is encoded in 10 bytes, and takes about 120 bytes in memory.
+const MEMORY_FACTOR: u64 = 13;
 
 /// Fuzzes the watch token and scan partition decoders. The first input byte selects the decoder, and the target appends
 /// a valid checksum.
@@ -22,8 +22,14 @@ const MEMORY_FACTOR: u64 = 10;
 fn a_token_or_a_partition() {
     let range = KeyRange { from: "a".into(), to: Some("b".into()) };
     let token = WatchToken::at(ClusterId(7), &range, Revision(300), Some("ab".into())).encode();
+    let catching_up =
+        WatchToken::at(ClusterId(7), &range, Revision(300), None).catching_up(Revision(7), "ab".into()).encode();
     let partition = Partition::all(&range, &samples::changed_map())[0].encode();
-    let seeds = vec![with_mode(0, &token[..token.len() - 4]), with_mode(1, &partition[..partition.len() - 4])];
+    let seeds = vec![
+        with_mode(0, &token[..token.len() - 4]),
+        with_mode(1, &partition[..partition.len() - 4]),
+        with_mode(0, &catching_up[..catching_up.len() - 4]),
+    ];
 
     Target { name: "tokens", runs: sized(50_000), bytes_max: 512, seeds }.run(|input| {
         let (mode, body) = mode(input);

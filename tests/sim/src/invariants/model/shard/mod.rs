@@ -1,6 +1,7 @@
 //! A data shard in the reference model, with its entries, sessions and counters.
 
 mod computed;
+mod deletions;
 pub(super) mod earlier;
 mod groups;
 mod steps;
@@ -19,13 +20,14 @@ use kv_core::{
         record::{
             SplitChild, StateHeader, TERMS_MAX,
             codec::{StoredEntry, commit_list_key, deadline_key, deadline_of_key, entry_key, parse_commit_list_key},
+            deletions::DeletionRow,
             digest::RecordSum,
             generations::GENERATIONS_MAX,
         },
         sessions::SessionBounds,
         transactions::locks::KeyLock,
     },
-    types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_BUMP, ShardId, Term},
+    types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_BUMP, Revision, ShardId, Term},
 };
 
 use self::earlier::Undo;
@@ -43,6 +45,10 @@ pub(super) struct Shard {
     header: StateHeader,
     entries: BTreeMap<Key, StoredEntry>,
     rows: BTreeSet<(LogTime, Key)>,
+    /// Every deletion row that was written for each key, with the index of the log entry that wrote it.
+    deletion_rows: BTreeMap<Key, Vec<(LogIndex, DeletionRow)>>,
+    /// Every deletion horizon that the shard had, with the index of the log entry that set it.
+    horizons: Vec<(LogIndex, Revision)>,
     locks: BTreeMap<LockId, KeyLock>,
     /// The locks in other shards whose transactions this shard has committed. Each lock is paired with the hash ring
     /// position of its transaction's primary key.
@@ -73,6 +79,8 @@ impl Shard {
     /// Creates a shard's initial state after bootstrap, with the given header and no records.
     pub(super) fn bootstrapped(header: StateHeader, bounds: SessionBounds) -> Self {
         Self {
+            deletion_rows: BTreeMap::new(),
+            horizons: vec![(header.index, header.deletions.horizon)],
             header,
             entries: BTreeMap::new(),
             rows: BTreeSet::new(),
@@ -174,6 +182,9 @@ impl Shard {
             .collect();
         self.peak_bytes = self.peak_bytes.max(self.bytes - self.leftover_bytes);
         self.sessions.count_changes(&mut self.sum);
+        if self.horizons.last().is_none_or(|(_, horizon)| *horizon != self.header.deletions.horizon) {
+            self.horizons.push((index, self.header.deletions.horizon));
+        }
         outcomes
     }
 
@@ -181,9 +192,14 @@ impl Shard {
         match command {
             Command::Mark => CommandOutcome::Marked,
             Command::RaiseLevel(level) => {
+                let had_rows = self.has_deletion_rows();
                 self.header.level = self.header.level.max(*level);
+                if !had_rows {
+                    self.reset_horizon();
+                }
                 CommandOutcome::LevelRaised
             }
+            Command::TrimDeletions { horizon, is_off } => self.trim_rows(*horizon, *is_off),
             Command::BeginGeneration(generation) => {
                 let header = &mut self.header;
                 header.level = header.level.max(Level::GENERATIONS);
@@ -209,6 +225,7 @@ impl Shard {
                 let revision = self.header.revision.0;
                 self.header.revision.0 = bump.map_or(revision + RECOVERY_BUMP, |bump| bump.from(revision));
                 self.header.last_session.0 += if bump.is_none() { RECOVERY_BUMP } else { 0 };
+                self.reset_horizon();
                 CommandOutcome::Recovered
             }
             Command::Note(note) => {
@@ -271,8 +288,11 @@ impl Shard {
         }
 
         let StateHeader { index, term, revision, level, time, .. } = self.header;
-        let drawn = self.header.generations.iter().rfind(|(_, begins_after)| *begins_after != revision);
-        let generation = drawn.map(|(generation, _)| *generation);
+        let mut generations = self.header.generations.clone();
+        generations.retain(|(_, begins_after)| *begins_after != revision);
+        if !self.has_deletion_rows() {
+            generations = Vec::from_iter(generations.pop().map(|(newest, _)| (newest, Revision(0))));
+        }
         let split_child = SplitChild {
             restore: Default::default(),
             split: split.clone(),
@@ -282,7 +302,8 @@ impl Shard {
             revision,
             level,
             time,
-            generation,
+            generations: generations.clone(),
+            deletions: self.header.deletions.clone(),
         };
 
         for (session, record) in self.sessions.records() {
@@ -291,9 +312,13 @@ impl Shard {
             self.child_sessions.insert(key, record);
         }
 
+        let header = StateHeader { generations, deletions: self.header.deletions.clone(), ..split_child.header() };
+        let mut deletion_rows = self.deletion_rows.clone();
+        deletion_rows.retain(|key, _| split_child.arc().contains(ring::position(key.as_bytes())));
         let mut new = Self {
             sessions: self.sessions.split_off(),
-            ..Self::bootstrapped(split_child.header(), SessionBounds::default())
+            deletion_rows,
+            ..Self::bootstrapped(header, SessionBounds::default())
         };
         for (key, entry) in &self.entries {
             if ring::position(key.as_bytes()) >= split.cut && ring::position(key.as_bytes()) <= arc.last {

@@ -293,7 +293,9 @@ impl Shard {
         let (kind, value) = match intent {
             Intent::Put(value, lifetime) if commits => {
                 let deadline = self.deadline_after_put(&key, lifetime);
-                self.set_entry(&key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
+                let place = if self.has_deletion_rows() { self.header.revision.next() } else { revision };
+                let entry = Entry { revision, value: value.clone() };
+                self.set_entry(&key, Some(StoredEntry { entry, deadline, place }));
                 (EventKind::Put, value)
             }
             Intent::Delete if commits => {
@@ -304,6 +306,9 @@ impl Shard {
             _ => return self.effects.push(Effect::LockReleased(id, None)),
         };
         self.header.revision = self.header.revision.next();
+        if kind == EventKind::Delete {
+            self.record_delete(&key, revision, false);
+        }
         self.effects
             .push(Effect::LockReleased(id, Some(Event { kind, key, revision, place: self.header.revision, value })));
     }

@@ -79,7 +79,7 @@ impl Shard {
             (Action::PutKeepingTtl(value), _) => self.put(key, value, old.as_ref().and_then(|old| old.deadline)),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
                 let deadline = self.replace_deadline(key, write.action.ttl());
-                self.set_entry(key, Some(StoredEntry { deadline, entry: old.entry.clone() }));
+                self.set_entry(key, Some(StoredEntry { deadline, ..old.clone() }));
                 current
             }
             (Action::Increment(by, ttl, bounds), _) => {
@@ -175,7 +175,10 @@ impl Shard {
 
     pub(super) fn put(&mut self, key: &Key, value: &Value, deadline: Option<LogTime>) -> Revision {
         let revision = self.change(EventKind::Put, key, value.clone());
-        self.set_entry(key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
+        self.set_entry(
+            key,
+            Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline, place: revision }),
+        );
         revision
     }
 
@@ -185,7 +188,9 @@ impl Shard {
         }
         self.replace_deadline(key, None);
         self.set_entry(key, None);
-        self.change(kind, key, Value::default())
+        let revision = self.change(kind, key, Value::default());
+        self.record_delete(key, revision, kind == EventKind::Expired);
+        revision
     }
 
     fn change(&mut self, kind: EventKind, key: &Key, value: Value) -> Revision {

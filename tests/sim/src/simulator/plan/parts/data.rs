@@ -12,6 +12,8 @@ pub struct Data {
     pub operations_per_second: u64,
     /// Number of concurrent watches.
     pub watches: usize,
+    /// Percentage of watches that allow catch-ups. If it is above 0, watches also stay offline before they restart.
+    pub catch_up_percent: u32,
     /// Maximum TTL of a key, in milliseconds.
     pub ttl_millis_max: u64,
     /// Percentage of watch responses after which the client either pauses reading or restarts the watch from its resume
@@ -43,6 +45,7 @@ impl Default for Data {
         Self {
             operations_per_second: 0,
             watches: 0,
+            catch_up_percent: 0,
             ttl_millis_max: 0,
             interrupted_percent: 0,
             pause_micros_max: 8_000_000,
@@ -80,6 +83,25 @@ impl Plan {
         // Each watch keeps one request waiting. After a split it needs an additional one, which a shard at its limit
         // would correctly reject.
         self.settings.waiting_requests_max = self.settings.waiting_requests_max.max(self.data.watches + 1);
+    }
+
+    /// In a quarter of the runs with a data workload, adds watches that often fall out of a tiny history, most of which
+    /// may catch up. Shards then keep their deletion rows for seconds or not at all, and often within a tiny budget.
+    pub(crate) fn draw_catch_ups(&mut self) {
+        let mut rng = self.stream("catch-ups");
+        if self.data.operations_per_second == 0 || rng.u32(..4) > 0 {
+            return;
+        }
+        self.data.watches += rng.usize(2..=3);
+        self.data.catch_up_percent = 70;
+        self.data.interrupted_percent = [10, 40][rng.usize(..2)];
+
+        let settings = &mut self.settings;
+        settings.watch_history_bytes = [1 << 10, 4 << 10][rng.usize(..2)];
+        settings.waiting_requests_max = Settings::default().waiting_requests_max;
+        settings.catch_up_hours = [0, 6, 24, 24, 24, 24][rng.usize(..6)];
+        settings.catch_up_hour_micros = [1_000_000, settings.catch_up_hour_micros][rng.usize(..2)];
+        settings.catch_up_bytes = [0, 200, 2_000][rng.usize(..3)];
     }
 
     /// Enables the forger in a quarter of the runs that have a topic. The forger is a simulated user who writes
@@ -122,6 +144,11 @@ impl Plan {
         };
         self.settings.watch_history_bytes = [1 << 10, 4 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();
+
+        let defaults = Settings::default();
+        self.settings.catch_up_hours = defaults.catch_up_hours;
+        self.settings.catch_up_hour_micros = defaults.catch_up_hour_micros;
+        self.settings.catch_up_bytes = defaults.catch_up_bytes;
 
         // A shard rejects watches beyond its limit on waiting requests, so with a low limit some watches would never
         // start.

@@ -5,6 +5,7 @@
 //! one kind of fault. The seed selects the scenario and randomizes the load and delays. All checks of an ordinary run
 //! also apply.
 
+pub mod catch_ups;
 mod counters;
 mod deletes;
 mod expiry;

@@ -37,7 +37,7 @@ use self::{
     forger::{is_forged, is_forged_timer},
     scans::ActiveScan,
     topics::TopicUsers,
-    watches::ActiveWatch,
+    watches::{ActiveWatch, PendingCall},
 };
 use super::{Event, World, clients::record, random};
 use crate::{
@@ -91,9 +91,7 @@ pub(crate) struct DataClients {
     pub(crate) calls_open: usize,
     pub(crate) scans: BTreeMap<u64, ActiveScan>,
     pub(crate) watches: Vec<ActiveWatch>,
-    /// Maps each in-flight watch request to the index of the watch that sent it, and to that watch's own id for the
-    /// request.
-    watch_requests: BTreeMap<RequestId, (usize, u64)>,
+    watch_requests: BTreeMap<RequestId, PendingCall>,
     /// The changes to each key as the shards applied them, which is what watches report.
     pub(crate) versions: Versions,
     pub(crate) topics: TopicUsers,

@@ -1,5 +1,5 @@
 //! Simulated watches, which use the production `Watcher`. Their readers pause at random, and restart from the token of
-//! an arbitrary event.
+//! an arbitrary event. In runs with catch-ups, they also stay offline for a while before they restart.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use kv_core::{
     ring,
     shard_map::CheckedMap,
     topic::TOPICS,
-    types::{ClusterId, Key, NodeId, RequestId, Revision, Time},
-    watch::{Changes, News, Start, WatchCall, WatchToken, Watcher},
+    types::{ClusterId, Key, NodeId, RequestId, Revision, ShardId, Time},
+    watch::{Changes, ChangesRequest, News, Start, WatchCall, WatchOptions, WatchToken, Watcher},
 };
 use kv_judge::history::Moment;
 
@@ -48,7 +48,20 @@ pub(crate) struct ActiveWatch {
     /// Number of times that the watch was notified that its position is no longer in the change history
     /// (`HistoryLost`).
     pub(crate) losses: u32,
-    pub(super) checker: WatchChecker,
+    /// Number of times that the watch received `CatchingUp`.
+    pub(crate) catch_ups: u32,
+    pub(crate) checker: WatchChecker,
+}
+
+/// A watch request that is in flight.
+#[derive(Debug)]
+pub(super) struct PendingCall {
+    /// The index of the watch that sent the request.
+    number: usize,
+    /// The watcher's own id for the request.
+    id: u64,
+    shard: ShardId,
+    request: ChangesRequest,
 }
 
 impl ActiveWatch {
@@ -66,6 +79,11 @@ impl World {
         let is_on_topic = self.plan.data.partitions > 0 && self.data.watches.is_empty();
         let range = if is_on_topic { KeyRange { from: TOPICS.into(), to: None } } else { range };
         self.add_watch(range, is_initial, self.plan.faults_micros / 4);
+
+        // Runs without catch-ups must not consume a random number here, or their seeds would change their meaning.
+        let percent = self.plan.data.catch_up_percent;
+        let allows_catch_up = percent > 0 && self.data.rng.u32(..100) < percent;
+        self.data.watches.last_mut().expect("it was just added").checker.allows_catch_up = allows_catch_up;
     }
 
     /// Adds a watch on `range` that starts at a random time within `micros_max` microseconds.
@@ -81,6 +99,7 @@ impl World {
             paused_until: 0,
             behind: BTreeMap::new(),
             losses: 0,
+            catch_ups: 0,
             checker: WatchChecker::new(range.clone(), is_initial, self.observer.moment()),
             range,
         });
@@ -110,7 +129,8 @@ impl World {
             return self.pause_watch(number, 200_000);
         };
         let Some(watcher) = &mut watching.watcher else {
-            let watcher = Watcher::new(watching.range.clone(), watching.start.clone(), false, ClusterId(1), map);
+            let options = WatchOptions { keys_only: false, catch_up: watching.checker.allows_catch_up };
+            let watcher = Watcher::new(watching.range.clone(), watching.start.clone(), options, ClusterId(1), map);
             let news = watching.watcher.insert(watcher.expect("range and token are the watch's own")).started();
             return self.deliver_to_watch(number, news);
         };
@@ -118,13 +138,14 @@ impl World {
         for ask in watcher.next_calls(map, watching.near) {
             self.data.last += 1;
             let id = RequestId(WATCHES | self.data.last);
-            self.data.watch_requests.insert(id, (number, ask.id));
+            let call = PendingCall { number, id: ask.id, shard: ask.shard, request: ask.request.clone() };
+            self.data.watch_requests.insert(id, call);
             self.queue.push(self.now + ask.backoff_micros, Event::Data(DataEvent::Ask(id, Box::new(ask))));
         }
     }
 
     pub(super) fn send_watch_request(&mut self, id: RequestId, ask: WatchCall) {
-        let Some((number, _)) = self.data.watch_requests.get(&id) else { return };
+        let Some(PendingCall { number, .. }) = self.data.watch_requests.get(&id) else { return };
         let client = self.data.watches[*number].client;
         let Some(node) = (ask.node.0 as usize).checked_sub(1) else {
             return self.watch_answered(id, Err(Error::not_applied(ErrorKind::NoQuorum, "the map names no node")));
@@ -138,9 +159,10 @@ impl World {
 
     /// Handles the result of a watch request. Later results for the same request are ignored.
     pub(crate) fn watch_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
-        let Some((number, id)) = self.data.watch_requests.remove(&request).filter(|_| !self.data.is_after_loss) else {
+        let Some(call) = self.data.watch_requests.remove(&request).filter(|_| !self.data.is_after_loss) else {
             return;
         };
+        let number = call.number;
         self.take_effects();
         *self.counts.operations.entry(("changes", if result.is_ok() { "ok" } else { "failed" })).or_default() += 1;
 
@@ -156,9 +178,16 @@ impl World {
 
         let watching = &mut self.data.watches[number];
         let (Some(watcher), Some(map)) = (&mut watching.watcher, &watching.map) else { return };
-        match watcher.handle_response(id, result, map, Time(self.now)) {
+        match watcher.handle_response(call.id, result, map, Time(self.now)) {
             Ok(mut news) => {
                 news.extend(watcher.progress());
+                if watching.checker.may_catch_up()
+                    && news.iter().any(|(news, _)| *news == News::HistoryLost)
+                    && let Some(header) = self.observer.header(call.shard)
+                    && let Err(what) = watch::check_cause_of_loss(&call.request, header)
+                {
+                    return self.fail("lost history has a cause", format!("watch {number}: {what}"));
+                }
                 self.deliver_to_watch(number, news);
             }
             Err(error) if error.kind() != ErrorKind::NoQuorum => self.fail(watch::NAME, error.to_string()),
@@ -204,7 +233,11 @@ impl World {
             }
         }
 
-        if aborts {
+        if aborts && self.plan.data.catch_up_percent > 0 && self.data.rng.bool() {
+            self.take_watch_offline(number);
+            let micros = self.data.rng.u64(..self.plan.data.pause_micros_max.max(1));
+            self.pause_watch(number, micros);
+        } else if aborts {
             self.restart_watch(number);
         } else if is_interrupted {
             let micros = self.data.rng.u64(..self.plan.data.pause_micros_max.max(1));
@@ -233,6 +266,11 @@ impl World {
                 watching.checker.history_lost(now);
             }
             News::Synced => watching.checker.synced(versions)?,
+            News::CatchingUp => {
+                watching.catch_ups += 1;
+                watching.checker.catching_up()?;
+            }
+            News::CaughtUp => watching.checker.caught_up()?,
             News::Events(events) => {
                 for event in events {
                     watching.checker.check_event(event, versions)?;
@@ -252,10 +290,16 @@ impl World {
         Ok(true)
     }
 
+    /// Stops a watch and keeps only its last token. [`Self::pause_watch`] sets the time at which it resumes.
+    pub(crate) fn take_watch_offline(&mut self, number: usize) {
+        self.data.watches[number].watcher = None;
+        self.data.watches[number].paused_until = u64::MAX;
+        self.data.watch_requests.retain(|_, call| call.number != number);
+    }
+
     /// Restarts a watch from its last token, as if its client had restarted.
     pub(crate) fn restart_watch(&mut self, number: usize) {
-        self.data.watches[number].watcher = None;
-        self.data.watch_requests.retain(|_, (watch, _)| *watch != number);
+        self.take_watch_offline(number);
         let micros = self.data.rng.u64(1_000..500_000);
         self.pause_watch(number, micros);
     }

@@ -105,6 +105,25 @@ impl World {
         let place = self.observer.place(node, shard);
         let place = ReplicaLocation { node: NodeId(node as u64 + 1), shard, ..place };
         self.report_fact(&Fact::ReportedDigest { place, index, digest });
+        self.check_deletion_rows(node, shard);
+    }
+
+    /// Compares the deletion rows in a replica's checkpoint files with the model. Runs that corrupt states are exempt: a
+    /// state whose digest is correct again may still have wrong rows, and pass them on to other replicas.
+    fn check_deletion_rows(&mut self, node: usize, shard: ShardId) {
+        let checkers = &self.observer.checkers;
+        if self.plan.divergences.often > 0.0 || checkers.is_after_loss() {
+            return;
+        }
+        let machine = &self.machines[node];
+        let status = machine.shard_status(shard).filter(|status| status.live);
+        let Some((index, rows)) = status.and_then(|status| machine.store.deletion_rows(status.replica)) else { return };
+        if let Err(what) = checkers.model().check_deletion_rows(shard, index, &rows) {
+            self.fail(
+                "deletion rows are the true deletes",
+                format!("node {}, shard {shard} at {index}: {what}", node + 1),
+            );
+        }
     }
 
     /// Reports to the checkers the state digest of every replica that changed in the node's last event loop iteration.
