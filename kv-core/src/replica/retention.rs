@@ -79,7 +79,9 @@ impl Replica {
     pub(crate) fn due_trim(&self, cx: &Context<'_>) -> Option<Command> {
         let state = self.state().filter(|state| self.leads() && state.level() >= Level::CATCH_UPS)?;
         // The command's entry carries the shard's time, which only an up-to-date leader may write.
-        if state.arc().is_none() || state.applied().1 != self.term() || self.machine.awaits_time_estimates() {
+        let may_write_time =
+            state.applied().1 == self.term() && !self.machine.is_disputed() && !self.machine.awaits_time_estimates();
+        if state.arc().is_none() || !may_write_time {
             return None;
         }
         Retention::of(cx.settings, self.size.bytes).due_trim(&state.header().deletions, self.machine.time(cx))

@@ -175,7 +175,8 @@ impl StateHeader {
     /// Returns whether a watch's position names its generation, if it has one. Otherwise its revision could be from a
     /// history that a restore has discarded.
     pub(crate) fn is_identified(&self, generation: Option<Generation>, revision: Revision) -> bool {
-        generation.is_some() || self.generation_of(revision).is_none()
+        let first_begins_after = self.generations.first().map_or(self.revision, |(_, begins_after)| *begins_after);
+        generation.is_some() || revision == Revision(0) || revision == first_begins_after
     }
 
     /// Returns whether a record is a deletion row that a compaction may drop. A split child's rows follow the child's

@@ -161,6 +161,13 @@ impl StateHeader {
             && self.offshoots.iter().all(|split_child| split_child.own_key(key).is_none())
     }
 
+    /// Returns the child shard to which a split has moved the beginning of `arc`, and that part of `arc`.
+    pub(crate) fn child_at(&self, arc: Arc) -> Option<(Arc, ShardId)> {
+        let pending = self.offshoots.iter().map(|child| (child.arc(), child.shard()));
+        let mut children = pending.chain(self.dropped.iter().map(|child| (child.arc, child.shard)));
+        children.find_map(|(moved, child)| Some((arc.beginning_in(moved)?, child)))
+    }
+
     /// Applies a shard split, transferring the hash ring positions from `split.cut` onwards to a new child shard. `arc`
     /// is the range that this shard currently owns, and must contain the split point.
     pub(crate) fn cut(&mut self, split: &Split, arc: Arc) {

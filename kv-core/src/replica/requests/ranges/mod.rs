@@ -310,9 +310,16 @@ impl RangeReads {
         // Changes to a child shard's keys from before the split are in this shard's history.
         let split =
             machine.history.splits().iter().find_map(|split| Some((split, request.arc.beginning_in(split.arc())?)));
-        let (arc, shard, revision) = match (own(request.arc), split, request.after) {
+        let (arc, shard, mut revision) = match (own(request.arc), split, request.after) {
             (Some(arc), ..) => (arc, self.shard, state.revision()),
             (None, Some((split, arc)), Some(after)) if after <= split.revision => (arc, split.shard(), split.revision),
+            // The watcher's shard map may not show the child yet, so name it.
+            (None, None, Some(after))
+                if request.catch_up
+                    && let Some((arc, child)) = state.header().child_at(request.arc) =>
+            {
+                (arc, child, after)
+            }
             (None, None, Some(_)) => return Ok(Some(Ok(Answer::Changes(None)))),
             (None, ..) => return refusal(request.arc, cx),
         };
@@ -342,10 +349,18 @@ impl RangeReads {
             if !add_changes(&mut response, request, &machine.history, after, cx.budget.scan_bytes_mut()) {
                 // The shard's records can stand in for the history, except during an initial listing.
                 let is_identified = range.was_parked || state.header().is_identified(request.generation, after);
-                if shard != self.shard || !is_identified || (request.unlisted.is_some() && request.since.is_none()) {
+                let is_initial = request.unlisted.is_some() && request.since.is_none();
+                if !is_identified || is_initial || (shard != self.shard && !request.catch_up) {
                     return Ok(Some(Ok(Answer::Changes(None))));
                 }
-                response.missed_after = Some(after);
+
+                if shard == self.shard {
+                    response.missed_after = Some(after);
+                } else {
+                    // The child shard has the records, so the watch catches up there.
+                    revision = after;
+                    response.revision = after;
+                }
             }
 
             // A watch only moves to a split's child shard after it has received all changes up to the split. A listing

@@ -196,9 +196,7 @@ pub fn check_cause_of_loss(request: &ChangesRequest, header: &StateHeader) -> Re
     let has_cause = header.level < Level(7)
         || since < header.deletions.horizon
         || (since < header.deletions.unrecorded && (overlaps(b"topics/") || overlaps(b"blobs/")))
-        || header.generations.len() == GENERATIONS_MAX
-        // A watcher can't ask a split's child before its shard map shows the child.
-        || !header.arc.is_some_and(|arc| arc.contains(request.arc.first));
+        || header.generations.len() == GENERATIONS_MAX;
     has_cause
         .ok_or_else(|| format!("the history is lost for {request:?}, although the shard has {:?}", header.deletions))
 }
