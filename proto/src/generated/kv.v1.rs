@@ -1287,6 +1287,16 @@ pub struct ShardStatus {
     /// The id of the backup that is being restored. Set only while the restore blocks client access to the shard.
     #[prost(uint64, optional, tag = "17")]
     pub restoring: ::core::option::Option<u64>,
+    /// A lower bound on how far back a watch can catch up, in seconds. Unset for the meta shard, below feature level 7,
+    /// and while the replica is loading its state.
+    #[prost(uint64, optional, tag = "18")]
+    pub catch_up_seconds: ::core::option::Option<u64>,
+    /// Whether the shard deletes so many keys that the setting `catch-up-bytes` keeps it from covering `catch-up-hours`.
+    #[prost(bool, tag = "19")]
+    pub is_catch_up_cut_short: bool,
+    /// An upper bound on the size of the deleted keys' names that the shard keeps for catch-ups, in bytes.
+    #[prost(uint64, tag = "20")]
+    pub deletion_bytes: u64,
 }
 /// A follower's replication progress, as tracked by the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4128,9 +4138,14 @@ pub struct WatchRequest {
     /// restored from copies of its data directories. A node of release 0.1.7 includes these ids only if this is set.
     #[prost(bool, tag = "7")]
     pub generations: bool,
+    /// Whether the watch may catch up if its position has left the nodes' in-memory history. It then receives the latest
+    /// change of each changed key after WATCH_NEWS_CATCHING_UP, instead of WATCH_NEWS_HISTORY_LOST and all entries. This
+    /// works as far back as the cluster settings `catch-up-hours` and `catch-up-bytes` allow. Set it again when resuming.
+    #[prost(bool, tag = "8")]
+    pub catch_up: bool,
 }
 /// An update for one watch. Concurrent increments of a counter in transactions may count as one change.
-/// Every change to a key is delivered exactly once and in order. There is no ordering between
+/// Except during a catch-up, every change to a key is delivered exactly once and in order. There is no ordering between
 /// changes in different shards.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchResponse {
@@ -4200,6 +4215,13 @@ pub struct ChangesRequest {
     /// restored since that response. 0 skips the check.
     #[prost(uint64, tag = "6")]
     pub generation: u64,
+    /// Whether the replica may start or continue a catch-up if its history does not reach back to `after`.
+    #[prost(bool, tag = "7")]
+    pub catch_up: bool,
+    /// Set during a catch-up, whose listing only includes the keys that changed after this revision. Requires `catch_up`
+    /// and `unlisted`.
+    #[prost(uint64, optional, tag = "8")]
+    pub since: ::core::option::Option<u64>,
 }
 /// The changes to a watched key range within one shard.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4222,7 +4244,8 @@ pub struct ChangesResponse {
     #[prost(message, repeated, tag = "5")]
     pub changes: ::prost::alloc::vec::Vec<Event>,
     /// The keys that exist as of `revision`, with their entries, sorted by key. Only returned if the request asked for a
-    /// listing by setting `unlisted`.
+    /// listing by setting `unlisted`. During a catch-up, this is instead the latest put, delete or expiry of each changed
+    /// key.
     #[prost(message, repeated, tag = "6")]
     pub listed: ::prost::alloc::vec::Vec<Event>,
     /// The key at which the listing of existing keys continues, if it is incomplete. Pass it as `unlisted` in the next
@@ -4234,6 +4257,11 @@ pub struct ChangesResponse {
     /// can be told apart. It can also change after an ordinary restart or leader change.
     #[prost(uint64, tag = "8")]
     pub generation: u64,
+    /// Set if `changes` is empty because the replica's history does not reach back to this revision. The client must catch
+    /// up from it, by passing it as `since`. Unless the request set `since`, `listed` is the first page of that catch-up.
+    /// Only set if the request set `catch_up`.
+    #[prost(uint64, optional, tag = "9")]
+    pub missed_after: ::core::option::Option<u64>,
 }
 /// Describes why an operation failed and how the client should proceed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4440,7 +4468,8 @@ pub enum WatchNews {
     /// The response carries events, or only a newer token. An idle watch receives a new token about every 5 seconds.
     Events = 2,
     /// The watch cannot resume from its token, because no replica still has the changes that follow it. The watch instead
-    /// lists all existing entries, followed by WATCH_NEWS_SYNCED.
+    /// lists all existing entries, followed by WATCH_NEWS_SYNCED. This also ends a catch-up. Setting `catch_up` in the
+    /// request usually avoids the listing.
     HistoryLost = 3,
     /// All existing entries have been listed. A key does not exist if it appeared in no event since the listing began,
     /// which is at the start of the watch or at WATCH_NEWS_HISTORY_LOST.
@@ -4448,6 +4477,13 @@ pub enum WatchNews {
     /// The watch was terminated, for example because a shard did not respond for 10 seconds. Start a new watch from the
     /// last token to resume.
     Failed = 5,
+    /// The watch's position has left the in-memory history. Until WATCH_NEWS_CAUGHT_UP, each changed key arrives with its
+    /// latest put, delete or expiry, and earlier changes may be omitted. A key never goes backwards, but an event may be
+    /// repeated, and a delete may name a key that the client never saw. Only sent if the request set `catch_up`, and sent
+    /// again to a watch that resumes during a catch-up.
+    CatchingUp = 6,
+    /// The catch-up is complete, and every change is delivered again. Another shard may start a new catch-up.
+    CaughtUp = 7,
 }
 impl WatchNews {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4462,6 +4498,8 @@ impl WatchNews {
             Self::HistoryLost => "WATCH_NEWS_HISTORY_LOST",
             Self::Synced => "WATCH_NEWS_SYNCED",
             Self::Failed => "WATCH_NEWS_FAILED",
+            Self::CatchingUp => "WATCH_NEWS_CATCHING_UP",
+            Self::CaughtUp => "WATCH_NEWS_CAUGHT_UP",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4473,6 +4511,8 @@ impl WatchNews {
             "WATCH_NEWS_HISTORY_LOST" => Some(Self::HistoryLost),
             "WATCH_NEWS_SYNCED" => Some(Self::Synced),
             "WATCH_NEWS_FAILED" => Some(Self::Failed),
+            "WATCH_NEWS_CATCHING_UP" => Some(Self::CatchingUp),
+            "WATCH_NEWS_CAUGHT_UP" => Some(Self::CaughtUp),
             _ => None,
         }
     }

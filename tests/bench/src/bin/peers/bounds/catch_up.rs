@@ -176,7 +176,7 @@ async fn many_changes(server: &str, data: &Path, rounds: u32, table: &mut Table)
     for round in 1..=rounds {
         eprintln!("many changes, round {round} of {rounds}");
         let began = Instant::now();
-        nodes.catch_up(&missed).await?;
+        drop(nodes.catch_up(&missed).await?);
         let time = began.elapsed();
         add(Kind::Kv, single, Bound::TimesEtcd(1.0), time);
         add(Kind::Kv, batched, Bound::None, time);
@@ -375,7 +375,7 @@ impl Nodes {
 
         let before = self.cpu()?;
         for _ in 0..REPETITIONS {
-            self.catch_up(missed).await?;
+            drop(self.catch_up(missed).await?);
         }
         Ok((sent, millis(self.cpu()?.saturating_sub(before) / REPETITIONS)))
     }
