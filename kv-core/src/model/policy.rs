@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(bytes, [4, 4, 1, 30]);
         let decode = |bytes: Vec<u8>| PolicyChange::decode(&mut Reader::new(bytes.into()));
         assert_eq!(decode(bytes).unwrap(), change);
-        assert!([[4, 4, 1, 61], [4, 0, 1, 0], [4, 10, 1, 1]].iter().all(|bytes| decode(bytes.to_vec()).is_err()));
+        assert!([[4, 4, 1, 61], [4, 0, 1, 0], [4, 12, 1, 1]].iter().all(|bytes| decode(bytes.to_vec()).is_err()));
         let policy = Policy::default().after(&change).unwrap().after(&change).unwrap();
         assert_eq!(policy.encode(), [0, 0, 1, 0, 0, 0, 0, 1, 30, 0, 0]);
         assert_eq!(Policy::decode(&mut Reader::new(policy.encode().into())).unwrap(), policy);

@@ -118,7 +118,8 @@ impl Parent {
         assert_matches!(events[..], [CheckpointEvent::Loaded { .. }], "{events:?}");
 
         let own = self.keys.iter().filter(|key| split_child.arc().contains(ring::position(key.as_bytes())));
-        assert_eq!(self.bench.store.range(NEW, b"k", usize::MAX).expect("the tree is there").len(), own.count());
+        let stored = self.bench.store.range(NEW, b"k", usize::MAX).expect("the tree is there");
+        assert_eq!(stored.iter().filter(|(key, _)| key.starts_with(b"k")).count(), own.count());
 
         self.bench.worker.submit(load());
         assert_eq!(

@@ -70,6 +70,7 @@ fn tiny_history(plan: &mut Plan) {
 fn four_nodes(plan: &mut Plan) {
     tiny_history(plan);
     plan.nodes = 4;
+    plan.members.splits = 1;
 }
 
 /// Shortens the retention to 12 s.
@@ -81,6 +82,7 @@ fn short_retention(plan: &mut Plan) {
 fn constant_compactions(plan: &mut Plan) {
     short_retention(plan);
     plan.merge_deltas = 2;
+    plan.members.splits = 1;
 }
 
 fn one_node_with_rare_checkpoints(plan: &mut Plan) {
@@ -232,11 +234,11 @@ fn endless_deletes(stage: &mut ScenarioDriver) -> StepResult {
 fn stalled_split(stage: &mut ScenarioDriver) -> StepResult {
     put_spread(stage, 0..16)?;
     delete_spread(stage, 0..16)?;
-    stage.world.mutes.push(Mute { sides: [vec![0, 1, 2], vec![0, 1, 2]], about: MessageFilter::Shard(CHILD) });
     stage.request_split()?;
     stage.until("the shard is cut", |world| {
         world.observer.header(SHARD).is_some_and(|header| !header.offshoots.is_empty())
     })?;
+    stage.world.mutes.push(Mute { sides: [vec![0, 1, 2], vec![0, 1, 2]], about: MessageFilter::Shard(CHILD) });
 
     let arc = stage.world.observer.header(SHARD).and_then(|header| header.arc).ok_or("the shard has an arc")?;
     let mut keys = (0..64).map(|tag| key(tag, 1));
