@@ -111,6 +111,8 @@ pub struct Watcher {
     /// The retry state for each hash range in the watch token, in the same order as `token.positions`.
     retries: Vec<RetryState>,
     last_id: u64,
+    /// The id of the last request that was sent before the watch could catch up, because it was still listing.
+    last_listing_id: u64,
     is_started: bool,
     /// Whether this watcher has delivered the `CatchingUp` of the current catch-up. One that resumed has not.
     has_announced_catch_up: bool,
@@ -181,6 +183,7 @@ impl Watcher {
             has_announced_catch_up: false,
             retries,
             last_id: 0,
+            last_listing_id: 0,
             is_started: false,
             notified_at: Time(0),
             is_progress_pending: false,
@@ -272,6 +275,15 @@ impl Watcher {
         {
             self.token.is_listing = false;
             notifications.push((News::Synced, self.token.clone()));
+
+            // A replica that has reported missing history so far may be able to serve a catch-up.
+            if self.options.catch_up {
+                self.last_listing_id = self.last_id;
+                for retries in &mut self.retries {
+                    retries.missing_history.clear();
+                    retries.missing_history_since = None;
+                }
+            }
         }
 
         if self.is_started && self.token.is_catching_up {
@@ -337,6 +349,7 @@ impl Watcher {
                 };
                 return self.handle_changes(at, changes, now);
             }
+            Ok(None) if id <= self.last_listing_id => return Ok(Vec::new()),
             Ok(None) => {
                 retries.missing_history.insert(node);
                 retries.missing_history_since.get_or_insert((now, retries.rounds));
