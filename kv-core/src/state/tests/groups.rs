@@ -6,7 +6,9 @@ use crate::{
         codec::hex,
         command::{
             Increment, Lifetime, Transaction,
-            two_phase::{AbortReason, LockId, OnConflict, Prepare, Resolution, Step, StepAnswer, TransactionId},
+            two_phase::{
+                AbortReason, Decide, Decision, LockId, OnConflict, Prepare, Resolution, Step, StepAnswer, TransactionId,
+            },
         },
         counter::{self, Bounds},
         shard_map::Split,
@@ -107,10 +109,29 @@ fn a_partial_sum_counts_each_member_once_and_never_has_the_final_revision() {
     let [partial] = committed_writes(twice, |lock| lock.id() == four).try_into().unwrap();
     assert_eq!(partial.intent, Intent::Put(counter::value_of(6), Lifetime::For(Ttl::from_millis(5).unwrap())));
     assert_eq!(partial.revision, four.revision);
+    assert!(points::take().of(Point::CutHadAPartialSum) > 0);
 
     finish(&mut replica, one, Resolution::Commit);
     finish(&mut replica, four, Resolution::Commit);
     assert!(stored(&replica).unwrap().entry.revision > partial.revision);
+}
+
+#[test]
+fn an_increment_in_the_primary_shard_joins_an_open_group() {
+    let mut replica = shard(Level::COUNTER_GROUPS);
+    replica.apply(Term(1), &[Command::OpenSession(UserId::NOBODY)]);
+    let member = join(&mut replica, 1, 3).unwrap();
+
+    let increment = Increment { key: stock(), by: 4, bounds: Bounds::NONE, ttl: Some(Ttl::from_millis(5).unwrap()) };
+    let transaction = Transaction { increments: vec![increment], ..Transaction::default() };
+    let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(2), floor: Sequence(0), user: UserId::NOBODY };
+    let decided = run(&mut replica, Step::Decide(Decide { stamp, transaction, bytes: 0, granted: Vec::new() }));
+    assert!(matches!(decided, StepAnswer::Decided(Decision::Committed { .. }, _)), "{decided:?}");
+    assert!(points::take().of(Point::DecideJoinedAGroup) > 0);
+    assert_eq!(stored(&replica), None, "the sum is written when the group ends");
+
+    finish(&mut replica, member, Resolution::Abort);
+    assert_eq!(stored(&replica).unwrap().entry.value, counter::value_of(4));
 }
 
 #[test]

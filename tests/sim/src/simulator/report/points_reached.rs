@@ -49,6 +49,9 @@ pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     // No simulated build is old enough to write format 1.
     (Point::ChainOfTwoFormats, CoveringTest::Test("tests/sim/tests/sim/checkpoint/compression.rs")),
     (Point::CommandsCut, CoveringTest::Test("kv-core/src/node/tests/cut.rs")),
+    // Groups are open for milliseconds, so a random cut or a `Decide` on the counter's shard seldom meets one.
+    (Point::CutHadAPartialSum, CoveringTest::Test("kv-core/src/state/tests/groups.rs")),
+    (Point::DecideJoinedAGroup, CoveringTest::Test("kv-core/src/state/tests/groups.rs")),
     // A random run has too few keys with a TTL to fill an expiry batch.
     (Point::ExpiryContinued, CoveringTest::Test("kv-core/src/node/tests/expiry.rs")),
     // A major compaction needs at least 4 MiB of data, which is more than a random run has.

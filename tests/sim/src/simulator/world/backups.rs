@@ -25,6 +25,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     io::{Answer, Operation},
     range::KeyRange,
+    shard_map::ShardMap,
     types::{NodeId, RequestId, ShardId},
 };
 use kv_judge::history::Moment;
@@ -71,6 +72,8 @@ pub(crate) struct Backups {
     /// The shards of the last backup that was checked, and the contents that the reference model expects that backup to
     /// have.
     last_checked: Option<(Vec<BackupShard>, ExpectedContents)>,
+    /// The shard map with which the last backup started.
+    last_map: Option<ShardMap>,
 }
 
 #[derive(Debug)]
@@ -162,6 +165,7 @@ impl Backups {
             last_began: 0,
             last_error: None,
             last_checked: None,
+            last_map: None,
         }
     }
 
@@ -238,12 +242,14 @@ impl World {
         }
     }
 
-    /// Starts a backup using the shard map of a random node, however stale that map is.
+    /// Starts a backup using the shard map of a random node, however stale that map is. One backup in eight reuses the
+    /// map of the previous one, like an operator who was paused after fetching it.
     fn begin_backup(&mut self) {
         let asked = self.backups.rng.choice(&self.machines).and_then(|machine| machine.process.as_ref());
         let Some(process) = asked else { return self.schedule_backup() };
-        let cut = Cut::new(process.node.map(), CUT_TIMEOUT_MICROS);
         let id = CutId(self.backups.rng.u64(..));
+        self.backups.last_map.take_if(|_| self.quiet || !id.0.is_multiple_of(8));
+        let cut = Cut::new(self.backups.last_map.get_or_insert_with(|| process.node.map().clone()), CUT_TIMEOUT_MICROS);
         let calls = cut.calls();
         let began = self.observer.own_moment();
         let rng = &mut self.backups.rng;

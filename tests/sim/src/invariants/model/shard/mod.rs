@@ -27,7 +27,7 @@ use kv_core::{
         sessions::SessionBounds,
         transactions::locks::KeyLock,
     },
-    types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_BUMP, Revision, ShardId, Term},
+    types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_BUMP, Revision, SessionId, ShardId, Term},
 };
 
 use self::earlier::Undo;
@@ -312,7 +312,9 @@ impl Shard {
             self.child_sessions.insert(key, record);
         }
 
-        let header = StateHeader { generations, deletions: self.header.deletions.clone(), ..split_child.header() };
+        let last_session = SessionId(split.child.0 * SESSION_NUMBERS);
+        let header =
+            StateHeader { last_session, generations, deletions: self.header.deletions.clone(), ..split_child.header() };
         let mut deletion_rows = self.deletion_rows.clone();
         deletion_rows.retain(|key, _| split_child.arc().contains(ring::position(key.as_bytes())));
         let mut new = Self {
