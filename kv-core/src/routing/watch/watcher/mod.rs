@@ -432,8 +432,7 @@ impl Watcher {
         // listed entries yet.
         self.token.positions[at].shard = shard;
         self.token.positions[at].after = Some(revision);
-        let has_moved = shard != place.shard;
-        if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
+        if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) {
             notifications.push(events(changes, &self.token));
             self.notified_at = now;
             self.is_progress_pending = false;
