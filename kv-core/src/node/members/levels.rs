@@ -65,7 +65,10 @@ impl Levels {
             return meta::propose(ClusterCommand::RaiseLevel { level: present, map: view.map.map().clone() }, replicas);
         }
 
-        let is_due = !is_held(replicas) && meta::is_led_here(replicas) && present < view.settings.level;
+        // A new leader may have a hold among the entries that it has not applied yet.
+        let is_current = |replica: &Replica| replica.state().is_some_and(|state| state.applied().1 == replica.term());
+        let is_due =
+            !is_held(replicas) && replicas.leading(META_SHARD).is_some_and(is_current) && present < view.settings.level;
 
         // Keep proposing a pending increase until the shard map reflects it, without checking the peers again.
         let begun = self.raising.take().filter(|level| is_due && *level > present);
