@@ -53,8 +53,8 @@ pub(crate) struct Args {
     /// Draws this many transactions that share counters or keys, measures them on kv and etcd, and prints a Markdown table
     #[arg(long, value_name = "COUNT")]
     pub(crate) shapes: Option<u32>,
-    /// Measures watches that catch up from disk, next to etcd, and prints a Markdown table. With --baseline, also
-    /// compares the cost of deletes and expiries
+    /// Measures watches that catch up from disk, next to etcd, and prints a Markdown table. With --baseline, it
+    /// compares the cost of deletes and expiries instead
     #[arg(long, conflicts_with_all = ["secs", "keys"])]
     pub(crate) catch_up: bool,
     /// Repeats the shapes of an earlier run. By default, they are new

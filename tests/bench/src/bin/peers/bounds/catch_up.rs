@@ -90,13 +90,12 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
 
     let mut table = Table::default();
     let measured = async {
-        few_changes(&server, data.path(), args.repeat, &mut table).await?;
-        many_changes(&server, data.path(), args.repeat, &mut table).await?;
         if let Some(baseline) = &args.baseline {
             println!("baseline: {}", systems::version_of(Kind::KvBaseline, args)?);
-            removals([Path::new(&server), baseline.as_path()], data.path(), args.repeat, &mut table).await?;
+            return removals([Path::new(&server), baseline.as_path()], data.path(), args.repeat, &mut table).await;
         }
-        Ok::<_, String>(())
+        few_changes(&server, data.path(), args.repeat, &mut table).await?;
+        many_changes(&server, data.path(), args.repeat, &mut table).await
     };
     let result = measured.await;
     println!("\n{table}");
@@ -432,7 +431,8 @@ impl Nodes {
         concurrently(0..REMOVED_KEYS, put).await?;
         let last_deadline = Instant::now() + TTL;
         drop(writing);
-        self.settle().await?;
+        // A shard with TTLs records its time every second, so the nodes don't become idle.
+        sleep(2 * CHECKPOINT_DELAY).await;
         if Instant::now() > first_deadline {
             return Err("keys expired before their checkpoints were done; run it again on a quieter machine".to_owned());
         }
