@@ -39,7 +39,8 @@ def rustc(suite: Suite, arguments: Command, crates: dict[str, Path]) -> None:
 def compile_protocol(suite: Suite) -> Path:
     """The release's own kv-proto. The tests' fake nodes implement its services, to which today's may add methods."""
     # No test uses these conversions, and they build kv-core's internal types, which have changed since the release.
-    (suite.sources / "proto/src/convert/transaction.rs").write_text("")
+    for module in ["transaction", "watch"]:
+        (suite.sources / f"proto/src/convert/{module}.rs").write_text("")
     rustc(suite, ["proto/src/lib.rs", "--crate-type=lib", "--crate-name=released_proto"], {})
     return suite.sources / "libreleased_proto.rlib"
 
