@@ -302,7 +302,9 @@ async fn age(world: &World) -> Result<(), String> {
     let client = builder.connect().await.map_err(|error| error.to_string())?;
 
     // On a busy machine, the detection of slow nodes moves leaderships, and each move adds an entry to a Raft log.
-    client.admin().set("slow-ms", "0").await.map_err(|error| error.to_string())?;
+    // A new cluster of 0.1.8 rejects settings until it has risen from level 1.
+    let set = async || client.admin().set("slow-ms", "0").await.map_err(|error| error.to_string());
+    harness::until(START_TIMEOUT, set).await?;
     harness::age(&client, &nodes, access.admin_tls()).await?;
     client.admin().unset("slow-ms").await.map_err(|error| error.to_string())?;
 
